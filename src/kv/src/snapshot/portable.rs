@@ -1,11 +1,12 @@
 //! A store as a list of writes, for formats other than our own: [`StoredWrites`] lists them, and [`StoreBuilder`] takes them.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use consensusctl_core::Encode as _;
 
-use crate::codec::own;
 use crate::mvcc::history::{Compaction, History};
+use crate::mvcc::merkle::Tree;
 use crate::mvcc::version::{Content, Moment, Version};
 use crate::types::auth::MAX_AUTH_BYTES;
 use crate::{Auth, KeyValue, KvError, Settings, Store};
@@ -34,7 +35,7 @@ impl StoredWrites {
         self.0.iter().map(|version| {
             let Moment { revision, sub } = version.at();
             let deleted =
-                || KeyValue { key: own(version.key()), mod_revision: revision, ..KeyValue::default() };
+                || KeyValue { key: version.key().share(), mod_revision: revision, ..KeyValue::default() };
             StoredWrite {
                 sub,
                 is_deletion: version.value().is_none(),
@@ -120,11 +121,42 @@ impl StoreBuilder {
         Ok(())
     }
 
+    /// Clears the lease of each existing key whose lease is missing.
+    ///
+    /// Otherwise, replicas would diverge once a lease with that id is granted: only those that load a snapshot afterwards
+    /// would attach the key to the new lease.
+    fn clear_missing_leases(&mut self) {
+        let mvcc = &self.store.mvcc;
+        let histories = mvcc.tree.filled_buckets().flat_map(|(_, bucket)| bucket.histories());
+        let latest = histories.map(|(_, history)| history.last().content());
+        let orphans: BTreeSet<Moment> = latest
+            .filter(|content| mvcc.check_lease(content.lease).is_err())
+            .map(|content| content.at)
+            .collect();
+        if orphans.is_empty() {
+            return;
+        }
+        // A stored version cannot be changed, because it is part of its key's hash chain.
+        let mut tree = Tree::new();
+        for version in &self.store.writes().0 {
+            let content = version.content();
+            let lease = if orphans.contains(&content.at) { 0 } else { content.lease };
+            tree.push(version.key(), |_| Content { lease, ..content });
+        }
+        self.store.mvcc.tree = tree;
+    }
+
     /// Returns the store, compacted at the given revision. As in etcd, a key whose lease is missing does not expire.
-    pub fn finish(self, compacted: Option<i64>, auth: Auth, settings: Settings) -> Result<Store, BuildError> {
+    pub fn finish(
+        mut self,
+        compacted: Option<i64>,
+        auth: Auth,
+        settings: Settings,
+    ) -> Result<Store, BuildError> {
         if auth.to_bytes().len() > MAX_AUTH_BYTES {
             return Err(BuildError::Refused(KvError::TooManyUsers));
         }
+        self.clear_missing_leases();
         let mut store = Store { auth: Arc::new(auth), settings, ..self.store };
         store.mvcc.index_restored_tree();
         if let Some(revision) = compacted {

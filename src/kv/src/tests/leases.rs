@@ -1,8 +1,8 @@
 //! Leases: the rules that the model cannot show, because it knows no origins and no limits.
 
-use consensusctl_core::NodeId;
+use consensusctl_core::{NodeId, StateMachine as _};
 
-use super::{Store, bytes, get, put};
+use super::{Store, bytes, get, put, restored};
 use crate::*;
 
 fn execute(store: &mut Store, op: LeaseOp) -> Result<LeaseResult, KvError> {
@@ -108,4 +108,28 @@ fn leases_with_colliding_ids_fit_into_a_piece_of_a_snapshot() {
     assert_eq!(grant(1), Ok(()));
     let snapshot = store.snapshot();
     assert!((0..snapshot.pieces()).all(|number| snapshot.piece(number).unwrap().len() <= 4 << 20));
+}
+
+#[test]
+fn an_imported_key_whose_lease_is_missing_has_no_lease() {
+    let mut builder = StoreBuilder::default();
+    builder.grant(7, 10).unwrap();
+    for (revision, key, lease) in [(2, "orphan", 9), (3, "orphan", 8), (4, "attached", 7)] {
+        let kv = KeyValue {
+            key: bytes(key),
+            create_revision: 2,
+            mod_revision: revision,
+            version: 1,
+            value: bytes("x"),
+            lease,
+        };
+        builder.push(&StoredWrite { sub: 0, is_deletion: false, kv }).unwrap();
+    }
+    let mut store = Store::from(builder.finish(None, Auth::default(), Settings::default()).unwrap());
+    assert_eq!(store.writes().iter().map(|write| write.kv.lease).collect::<Vec<_>>(), [9, 0, 7]);
+
+    execute(&mut store, LeaseOp::Grant { id: 8, ttl: 10 }).unwrap();
+    let snapshot = crate::Store::snapshot(&mut store, 1 << 20);
+    let restarted = restored(Store::default(), &*snapshot);
+    assert_eq!(store.machine.differing_field(&restarted.machine), None);
 }
