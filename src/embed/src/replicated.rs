@@ -210,6 +210,10 @@ impl core::StateMachine for Replicated {
         }
     }
 
+    fn reply_size_hint(outcome: &Outcome) -> usize {
+        if let Outcome::Reply(bytes) = outcome { bytes.len() } else { 0 }
+    }
+
     fn query(&self, query: &Option<Call>) -> Outcome {
         query.as_ref().map_or(Outcome::Done, |query| self.answer(query, MAX_REPLY_BYTES))
     }

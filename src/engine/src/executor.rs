@@ -15,6 +15,11 @@ use consensusctl_core::{
 use crate::dedup::{ApplyResult, apply_slot};
 use crate::snapshot_store::{KeptState, SnapshotWork};
 
+/// The size in bytes from which the collected replies to commands must be delivered.
+///
+/// A command of a few bytes can have a reply of many megabytes, and no memory limit counts a reply before it is delivered.
+const MAX_COLLECTED_REPLY_BYTES: usize = 1 << 20;
+
 /// Work for the executor, in order.
 #[derive(Debug)]
 #[expect(missing_docs, reason = "the variants describe their fields")]
@@ -69,6 +74,15 @@ pub struct Executed<M: StateMachine> {
     pub installed: Option<Installed>,
     /// Whether the caller must queue an [`ExecutorWork::Continue`]. At most one is queued at a time.
     pub unfinished: bool,
+    /// The approximate size in bytes of the replies to commands in `answers` and `outcomes`.
+    pub reply_bytes: usize,
+}
+
+impl<M: StateMachine> Executed<M> {
+    /// Whether the results take so much memory that they must be delivered before the next slot is executed.
+    pub fn is_full(&self) -> bool {
+        self.reply_bytes >= MAX_COLLECTED_REPLY_BYTES
+    }
 }
 
 /// A read request together with a copy of the state machine to run it on, so that the read does not block the executor.
@@ -246,9 +260,16 @@ impl<M: StateMachine> Executor<M> {
     fn answer(&self, answered: Vec<(RequestId, ApplyResult<M::Reply>)>, done: &mut Executed<M>) {
         for (id, answered) in answered {
             match (self.fault_model, answered) {
-                (FaultModel::Byzantine, answered) => done.outcomes.push((id, answered.into_outcome())),
+                (FaultModel::Byzantine, answered) => {
+                    let outcome = answered.into_outcome();
+                    if let Outcome::Answered(reply) = &outcome {
+                        done.reply_bytes += reply.len();
+                    }
+                    done.outcomes.push((id, outcome));
+                }
                 (FaultModel::Crash, _) if (id.origin, id.incarnation) != self.origin => {}
                 (FaultModel::Crash, ApplyResult::Now { reply, .. }) => {
+                    done.reply_bytes += M::reply_size_hint(&reply);
                     done.answers.push((Ticket::Command(id), reply));
                 }
                 (FaultModel::Crash, _) => done.unanswered.push(Ticket::Command(id)),

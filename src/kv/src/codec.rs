@@ -1,6 +1,5 @@
 //! The decoding of transactions, whose depth is limited, and helpers for the decoders that validate their input.
 
-use bytes::Bytes;
 use consensusctl_core::{Decode, DecodeError, Reader};
 
 use crate::{TxnRequest, TxnResponse};
@@ -29,9 +28,4 @@ impl Decode for TxnResponse {
 
 pub(crate) fn invalid(what: &'static str, value: impl Into<u64>) -> DecodeError {
     DecodeError::Invalid { what, value: value.into() }
-}
-
-/// Copies `bytes` to its own allocation. A slice would keep the whole message that contains the bytes in memory.
-pub(crate) fn own(bytes: &[u8]) -> Bytes {
-    Bytes::copy_from_slice(bytes)
 }

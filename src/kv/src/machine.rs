@@ -10,7 +10,7 @@ use consensusctl_core::{
 
 use crate::snapshot::restore::Restore;
 use crate::snapshot::{FORMAT, StoreSnapshot};
-use crate::{Payload, Read, Reply, Store};
+use crate::{Payload, Read, Reply, Response, Store};
 
 /// For how many slots a snapshot that is pinned for a download stays in memory, unless it is replaced earlier.
 ///
@@ -74,6 +74,10 @@ impl StateMachine for Store {
 
     fn size_hint(&self) -> usize {
         self.memory() as usize
+    }
+
+    fn reply_size_hint(reply: &Reply) -> usize {
+        reply.as_ref().map_or(0, Response::bytes)
     }
 
     fn is_slow(read: &Read) -> bool {

@@ -120,6 +120,13 @@ pub trait StateMachine: Clone + Debug + Default + Send + Sync + 'static {
         0
     }
 
+    /// Returns the approximate size of a reply in bytes, or 0 if it is unknown.
+    ///
+    /// The engine uses this to send large replies at once, instead of collecting those of many slots.
+    fn reply_size_hint(_reply: &Self::Reply) -> usize {
+        0
+    }
+
     /// Whether a query may take long. A slow query is answered from a clone, on another thread.
     fn is_slow(_query: &Self::Query) -> bool {
         false

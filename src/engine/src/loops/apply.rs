@@ -91,6 +91,7 @@ impl<P: Protocol, C: ReplyChannel> ApplyLoop<P, C> {
         done: &mut Executed<M>,
         mut emit: impl FnMut(ApplyOutput<P, M, C>),
     ) {
+        done.reply_bytes = 0;
         if std::mem::take(&mut done.unfinished) {
             emit(ApplyOutput::Continue);
         }

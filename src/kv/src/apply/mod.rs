@@ -6,11 +6,11 @@ use bytes::Bytes;
 
 use consensusctl_core::probe;
 
-use crate::codec::own;
 use crate::mvcc::effort::Effort;
 use crate::mvcc::lease::Grantee;
 use crate::mvcc::{Mvcc, Writer};
 use crate::types::interval::Interval;
+use crate::types::key::Key;
 use crate::types::response::Budget;
 use crate::{
     CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, ExpiryVote, KeyValue, KvError, LeaseInfo,
@@ -167,7 +167,7 @@ pub(crate) fn lease(
             LeaseResult::KeptAlive(ids.iter().map(|id| mvcc.leases.renew(*id)).collect())
         }
         LeaseOp::Show { id, keys } => LeaseResult::Shown(mvcc.leases.get(*id).map(|(renewal, attached)| {
-            let keys = attached.keys().take_while(|_| *keys).map(|key| own(key)).collect();
+            let keys = attached.keys().take_while(|_| *keys).map(Key::share).collect();
             LeaseInfo { ttl: renewal.ttl, renewal: renewal.number, keys }
         })),
         LeaseOp::List => {

@@ -7,7 +7,6 @@ use bytes::{BufMut, Bytes, BytesMut};
 use consensusctl_core::{Decode, DecodeError, Digest, Encode, Reader, probe, put_bytes};
 
 use super::version::{Content, Moment, Version};
-use crate::codec::own;
 use crate::types::key::Key;
 use crate::{Change, KeyValue};
 
@@ -154,7 +153,8 @@ impl History {
             (0..self.count_until(at.revision)).rev().find(|number| self.version(*number).at() == at)?;
         let version = self.version(number);
         let is_deletion = version.value().is_none();
-        let deleted = || KeyValue { key: own(self.key()), mod_revision: at.revision, ..KeyValue::default() };
+        let deleted =
+            || KeyValue { key: self.key().share(), mod_revision: at.revision, ..KeyValue::default() };
         Some(Change {
             is_deletion,
             kv: version.key_value().unwrap_or_else(deleted),

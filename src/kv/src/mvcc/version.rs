@@ -4,7 +4,6 @@ use bytes::Bytes;
 use consensusctl_core::{Decode, Digest, Encode};
 use triomphe::ThinArc;
 
-use crate::codec::own;
 use crate::hash::{Domain, Hasher};
 use crate::types::key::Key;
 use crate::types::response::KeyValue;
@@ -113,7 +112,7 @@ impl Version {
     pub(crate) fn key_value(&self) -> Option<KeyValue> {
         let Content { at, create, count, value, lease } = self.content();
         value.map(|_| KeyValue {
-            key: own(self.key()),
+            key: self.key().share(),
             create_revision: create,
             mod_revision: at.revision,
             version: count,

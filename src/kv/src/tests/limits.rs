@@ -193,3 +193,14 @@ fn pages_read_and_keep_little_more_than_the_limit_of_their_request() {
         assert_eq!(descending.bytes(), kept * KeyValue::default().bytes());
     }
 }
+
+#[test]
+fn results_share_their_keys_and_values_with_the_store() {
+    let mut store = store_with(&[("key", "value")]);
+    let [first, second] = [(); 2].map(|()| match store.execute(&Op::Range(get("key"))) {
+        Ok(Response::Range(mut range)) => range.kvs.remove(0),
+        other => panic!("an unexpected answer: {other:?}"),
+    });
+    assert_eq!(first.key.as_ptr(), second.key.as_ptr());
+    assert_eq!(first.value.as_ptr(), second.value.as_ptr());
+}

@@ -107,6 +107,10 @@ fn bytes_of(kvs: &[KeyValue]) -> usize {
 }
 
 impl KeyValue {
+    /// The bytes of memory that a pair takes if it shares its key and value with the store. Each of the two needs a small
+    /// allocation for its reference count.
+    pub const SHARING_BYTES: usize = size_of::<Self>() + 2 * 32;
+
     /// How many bytes the key-value pair counts towards the size of a result.
     pub fn bytes(&self) -> usize {
         FIXED_BYTES + self.key.len() + self.value.len()

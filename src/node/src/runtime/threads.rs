@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use consensusctl_core::machine::Observer;
 use consensusctl_core::text::counted;
-use consensusctl_core::{Input, Pressure, Protocol, SnapshotMeta, StateMachine, Time};
+use consensusctl_core::{Committed, Input, Pressure, Protocol, SnapshotMeta, StateMachine, Time};
 use consensusctl_engine::{
     ApplyLoop, ApplyOutput, Event, Executed, Executor, ExecutorWork, LogJob, LogLoop, Logger, RecordReader,
     SegmentJob, SegmentLoop, SnapshotLoop, SnapshotOutput, SnapshotResult, SnapshotStore, UndecodableSlot,
@@ -239,16 +239,26 @@ pub(crate) fn run_apply<P: Protocol, M: StateMachine>(
             return Ok(());
         }
         match item {
+            ToApply::Work { work: ExecutorWork::Commit(slots), replies } => {
+                apply_loop.accept_commands(replies);
+                count_commands(context, &slots);
+                let began = context.clock.now();
+                for slot in slots {
+                    if done.is_full() {
+                        finish_round(context, &mut apply_loop, &executor, observer, &mut done, channels);
+                    }
+                    apply_loop.execute(
+                        ExecutorWork::Commit(vec![slot]),
+                        &mut executor,
+                        observer,
+                        &mut done,
+                    )?;
+                }
+                context.counters.timings.apply.add(context.clock.now().since(began));
+            }
             ToApply::Work { work, replies } => {
                 apply_loop.accept_commands(replies);
-                let is_commit = matches!(work, ExecutorWork::Commit(_));
-                count_commands(context, &work);
-                let (took, result) =
-                    context.clock.time(|| apply_loop.execute(work, &mut executor, observer, &mut done));
-                result?;
-                if is_commit {
-                    context.counters.timings.apply.add(took);
-                }
+                apply_loop.execute(work, &mut executor, observer, &mut done)?;
             }
             ToApply::Reads(reads) => {
                 for (read, reply) in reads {
@@ -276,14 +286,24 @@ pub(crate) fn run_apply<P: Protocol, M: StateMachine>(
             }
             ToApply::Stop => return Ok(()),
         }
-        if let Some(index) = done.applied {
-            context.recorder.record(|| RawEvent::Executed(index));
-        }
-        apply_loop.finish_round(&executor, observer, &mut done, |output| {
-            deliver(context, &executor, channels, output);
-        });
+        finish_round(context, &mut apply_loop, &executor, observer, &mut done, channels);
     }
     Ok(())
+}
+
+/// Delivers the results that the apply thread has collected in `done`.
+fn finish_round<P: Protocol, M: StateMachine>(
+    context: &ThreadContext<P>,
+    apply_loop: &mut ApplyLoop<P, Responder<M::Reply>>,
+    executor: &Executor<M>,
+    observer: &mut dyn Observer<M>,
+    done: &mut Executed<M>,
+    channels: &ApplyChannels<M>,
+) {
+    if let Some(index) = done.applied {
+        context.recorder.record(|| RawEvent::Executed(index));
+    }
+    apply_loop.finish_round(executor, observer, done, |output| deliver(context, executor, channels, output));
 }
 
 /// Serves reads that may take a long time, each from its own copy of the state, while the apply thread continues.
@@ -305,11 +325,9 @@ pub(crate) fn run_queries<P: Protocol, M: StateMachine>(
     }
 }
 
-fn count_commands<P: Protocol, M: StateMachine>(context: &ThreadContext<P>, work: &ExecutorWork<M>) {
-    if let ExecutorWork::Commit(slots) = work {
-        let commands: usize = slots.iter().map(|slot| slot.proposals.len()).sum();
-        context.counters.applied_commands.fetch_add(commands as u64, Ordering::Relaxed);
-    }
+fn count_commands<P: Protocol>(context: &ThreadContext<P>, slots: &[Committed]) {
+    let commands: usize = slots.iter().map(|slot| slot.proposals.len()).sum();
+    context.counters.applied_commands.fetch_add(commands as u64, Ordering::Relaxed);
 }
 
 /// Delivers an output of the apply loop. If the receiving thread has ended, that thread has logged why.

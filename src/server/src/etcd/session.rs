@@ -78,7 +78,7 @@ impl SessionService for SessionHandler {
         };
         let kvs = if let Ok(kv::Response::Range(range)) = &reply { &range.kvs[..] } else { &[] };
         // The keys and values are shared with the store.
-        let _held = caller.hold(size_of_val(kvs));
+        let _held = caller.hold(kvs.len() * kv::KeyValue::SHARING_BYTES);
         let bytes = kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum::<usize>();
         let summarize = async move { ReadSummary::of(reply, limit as usize).to_bytes() };
         let summary = if bytes >= LARGE_RESULT {
@@ -111,10 +111,13 @@ impl SessionService for SessionHandler {
             |(place, bytes)| async move { (place, serve_in_batch(service, caller, bytes, metadata).await) };
         let mut answers: FuturesUnordered<_> = commands.into_iter().enumerate().map(serve).collect();
         let mut bytes = 0;
-        while let Some((place, (is_read, result))) = answers.next().await {
-            if is_read && bytes + result.reply.len() > MAX_REPLY_BYTES {
-                continue;
-            }
+        while let Some((place, answer)) = answers.next().await {
+            let result = match answer {
+                // Encoding a large response would hold up this thread, while further responses pile up.
+                BatchAnswer::Read(Ok(response)) if bytes + response.bytes() > MAX_REPLY_BYTES => continue,
+                BatchAnswer::Read(answer) | BatchAnswer::Write(answer) => result_of(answer),
+                BatchAnswer::Unsuitable => BatchResult { reply: Bytes::new(), never_executed: true },
+            };
             bytes += result.reply.len();
             if let Some(held) = &mut held {
                 held.add(result.reply.len());
@@ -141,25 +144,34 @@ async fn serve(
     Ok(response)
 }
 
-/// Executes one command of a batch, and returns `(is_read_only, result)`.
-///
-/// The flag matters because the batch's response may omit the replies to read-only commands.
+/// What has become of one command of a batch.
+enum BatchAnswer {
+    /// The answer to a read-only command. The batch's response may omit it.
+    Read(Result<kv::Response, Status>),
+    /// The answer to any other command.
+    Write(Result<kv::Response, Status>),
+    /// The command was not executed, because there may be no room for its reply.
+    Unsuitable,
+}
+
+/// Executes one command of a batch.
 async fn serve_in_batch(
     service: &SharedService,
     caller: &Caller,
     command: Bytes,
     metadata: &MetadataMap,
-) -> (bool, BatchResult) {
+) -> BatchAnswer {
     let bytes = command.len();
     let Ok(command) = Command::from_bytes(command) else {
-        return (false, result_of(Err(store_error(KvError::Malformed))));
+        return BatchAnswer::Write(Err(store_error(KvError::Malformed)));
     };
-    // There may be no room for its reply, which would then be lost.
     let op = &command.op;
     if op.may_be_undone() || matches!(op, Op::Put(put) if put.prev_kv) {
-        return (false, BatchResult { reply: Bytes::new(), never_executed: true });
+        return BatchAnswer::Unsuitable;
     }
-    (op.is_read_only(), result_of(serve(service, caller, command, bytes, metadata).await))
+    let is_read_only = op.is_read_only();
+    let answer = serve(service, caller, command, bytes, metadata).await;
+    if is_read_only { BatchAnswer::Read(answer) } else { BatchAnswer::Write(answer) }
 }
 
 fn result_of(answer: Result<kv::Response, Status>) -> BatchResult {

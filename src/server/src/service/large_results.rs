@@ -71,8 +71,11 @@ impl SharedService {
                 memory.max_result_bytes() >> 20
             )));
         }
-        let own_bytes =
-            if self.upstream.shares_values() { count_keys(&answer.0) * size_of::<KeyValue>() } else { bytes };
+        let own_bytes = if self.upstream.writes_share_values() {
+            count_keys(&answer.0) * KeyValue::SHARING_BYTES
+        } else {
+            bytes
+        };
         let _waiting = memory.hold(own_bytes);
         // Other waiting writes hold memory that they free only after this turn, so the turn must not wait for memory.
         slot.put(memory.take_turn(bytes).await);

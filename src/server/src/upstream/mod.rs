@@ -175,8 +175,8 @@ pub(crate) trait Upstream: Send + Sync {
     /// started.
     fn is_fresh_since_start(&self) -> bool;
 
-    /// Whether the keys and values in a result share their memory with a store in this process.
-    fn shares_values(&self) -> bool;
+    /// Whether the keys and values in the result of a write share their memory with a store in this process.
+    fn writes_share_values(&self) -> bool;
 
     // Users and certificates.
 

@@ -9,6 +9,7 @@
 mod adversary;
 mod attack;
 mod frames;
+mod results;
 
 use std::fs;
 use std::process::Stdio;

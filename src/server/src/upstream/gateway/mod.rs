@@ -200,7 +200,7 @@ impl Upstream for GatewayUpstream {
         true
     }
 
-    fn shares_values(&self) -> bool {
+    fn writes_share_values(&self) -> bool {
         false
     }
 

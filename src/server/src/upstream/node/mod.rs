@@ -175,8 +175,9 @@ impl Upstream for NodeUpstream {
         self.node.etcd_mode().is_some()
     }
 
-    fn shares_values(&self) -> bool {
-        true
+    fn writes_share_values(&self) -> bool {
+        // Under BFT, the result of a write is decoded from the bytes on which the replicas have agreed.
+        self.node.fault_model() == FaultModel::Crash
     }
 
     fn vouches_for_certificates(&self) -> bool {

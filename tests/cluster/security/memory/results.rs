@@ -1,0 +1,90 @@
+//! A client makes many small writes with huge results.
+
+use consensusctl_client::proto::pb::etcdserverpb::kv_client::KvClient;
+use consensusctl_client::proto::pb::etcdserverpb::{self as pb, request_op::Request};
+use futures_util::future::join_all;
+use tonic::transport::Channel;
+
+use super::Victim;
+use crate::support::{Lab, Mode};
+
+fn txn(requests: impl IntoIterator<Item = Request>) -> pb::TxnRequest {
+    let success = requests.into_iter().map(|request| pb::RequestOp { request: Some(request) }).collect();
+    pb::TxnRequest { success, ..Default::default() }
+}
+
+fn put(key: String) -> Request {
+    Request::RequestPut(pb::PutRequest { key: key.into(), ..Default::default() })
+}
+
+fn one_node(protocol: &'static str, call_memory_mib: usize) -> Lab {
+    let lab = Lab::of(protocol, 1, Mode::Processes);
+    let members = std::fs::read_to_string(lab.config()).unwrap();
+    std::fs::write(lab.config(), format!("call_memory_bytes = {}\n{members}", call_memory_mib << 20))
+        .unwrap();
+    lab.start().ok();
+    lab
+}
+
+#[test]
+fn the_results_of_writes_that_are_committed_together_do_not_pile_up() {
+    const KEYS: usize = 128;
+    const TRANSACTIONS_OF_KEYS: usize = 10;
+    const RANGES: usize = 100;
+    const CALLS: usize = 60;
+
+    let lab = one_node("raft", 16);
+    let node = Victim::new("the node", lab.pids()[0]);
+    // A slow disk makes the calls wait for the same sync.
+    lab.run(&["disk", "1", "--slow", "100ms"]).ok();
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let client = KvClient::connect(format!("http://{}", lab.address(1))).await.unwrap();
+        for number in 0..TRANSACTIONS_OF_KEYS {
+            client.clone().txn(txn((0..KEYS).map(|key| put(format!("k{number}-{key}"))))).await.unwrap();
+        }
+        let range = pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
+        // Each result takes about 20 MB of memory.
+        let greedy = txn([vec![put("x".to_owned())], vec![Request::RequestRange(range); RANGES]].concat());
+        let call = async || client.clone().txn(greedy.clone()).await.unwrap_err();
+        for refusal in join_all((0..CALLS).map(|_| call())).await {
+            assert!(refusal.message().starts_with("the write was executed"), "{refusal}");
+        }
+    });
+    assert!(node.check("writes with huge results"));
+}
+
+#[test]
+fn the_results_of_writes_that_nobody_reads_count_towards_the_limit() {
+    const VALUE_BYTES: usize = 1_000_000;
+    const RANGES: usize = 8;
+    const CALLS: i64 = 50;
+
+    for protocol in ["raft", "pbft"] {
+        let lab = one_node(protocol, 32);
+        let node = Victim::new(protocol, lab.pids()[0]);
+        tokio::runtime::Runtime::new().unwrap().block_on(async {
+            let endpoint = Channel::from_shared(format!("http://{}", lab.address(1))).unwrap();
+            let mut reader = KvClient::new(endpoint.connect().await.unwrap());
+            let deaf = KvClient::new(endpoint.initial_stream_window_size(0).connect_lazy());
+            let large =
+                pb::PutRequest { key: "k".into(), value: vec![7; VALUE_BYTES].into(), ..Default::default() };
+            reader.put(large).await.unwrap();
+            let mut writes = async || {
+                let range = pb::RangeRequest { key: "x".into(), ..Default::default() };
+                reader.range(range).await.unwrap().get_ref().kvs.first().map_or(0, |kv| kv.version)
+            };
+            let range = pb::RangeRequest { key: "k".into(), ..Default::default() };
+            let greedy =
+                txn([vec![put("x".to_owned())], vec![Request::RequestRange(range); RANGES]].concat());
+            for _ in 0..CALLS {
+                let before = writes().await;
+                let mut deaf = deaf.clone();
+                let greedy = greedy.clone();
+                let call = tokio::spawn(async move { deaf.txn(greedy).await });
+                // On PBFT, the results of one slot have a common limit.
+                while writes().await == before && !call.is_finished() {}
+            }
+        });
+        assert!(node.check("writes whose results are not read"));
+    }
+}
