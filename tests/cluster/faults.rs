@@ -294,7 +294,7 @@ fn a_rolling_restart_or_upgrade_stops_no_node_that_the_quorum_needs() {
     eventually("the majority serves", || (lab.status()["tolerates_more"] == 0).then_some(()));
     let before = lab.pids();
     for command in [&["restart"][..], &["upgrade", env!("CARGO_BIN_EXE_consensusctl")]] {
-        let refusal = "error: the cluster tolerates no more faults; not restarted: 1\nhint: …";
+        let refusal = "error: the quorum cannot spare node 1, …\nhint: …";
         lab.run(&[&["cluster"], command, &["1", "--rolling"]].concat()).fails(1, refusal);
     }
     assert_eq!(lab.pids(), before);
@@ -303,6 +303,30 @@ fn a_rolling_restart_or_upgrade_stops_no_node_that_the_quorum_needs() {
     lab.run(&["partition", "heal"]).ok();
     let notes = lab.run(&["cluster", "restart", "1,3", "--rolling"]).ok().stderr;
     assert!(notes.find("restarted node 3").unwrap() < notes.find("restarted node 1").unwrap(), "{notes}");
+}
+
+#[test]
+fn a_rolling_restart_does_not_forget_a_cut_link_of_the_node_that_it_has_just_restarted() {
+    let lab = Lab::up(3, Mode::Processes);
+    let bridge = lab.status()["leader"].as_u64().unwrap();
+    let [low, high] = [1, 2, 3].into_iter().filter(|id| *id != bridge).collect::<Vec<_>>()[..] else {
+        unreachable!("one of the three nodes leads")
+    };
+    lab.run(&["link", "set", &low.to_string(), &high.to_string(), "--cut", "--both"]).ok();
+    eventually("the cut is measured", || (lab.status()["tolerates_more"] == 0).then_some(()));
+    let before = lab.pids();
+    lab.run(&["cluster", "restart", &high.to_string()]).ok();
+    let refusal = format!("error: the quorum cannot spare node {bridge}, …\nhint: …");
+    lab.run(&["cluster", "restart", &bridge.to_string(), "--rolling"]).fails(1, &refusal);
+    assert!(lab.pids().contains(&before[bridge as usize - 1]));
+}
+
+#[test]
+fn a_rolling_restart_does_not_rely_on_a_node_that_is_not_ready() {
+    let lab = Lab::up(3, Mode::Processes);
+    lab.run(&["disk", "3", "--slow", "100ms"]).ok();
+    lab.run(&["cluster", "restart", "1", "--rolling"])
+        .fails(1, "error: the quorum cannot spare node 1, …\nhint: …");
 }
 
 fn failing_disk(mode: Mode) {

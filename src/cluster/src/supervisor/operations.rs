@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use consensusctl_core::NodeId;
-use consensusctl_core::text::joined;
 use futures_util::future::join_all;
 
 use super::node_handle::{self, Order, RunState};
@@ -178,8 +177,9 @@ impl Supervisor {
                 return Ok(Some(waiting.remove(position)));
             }
             if began.elapsed() >= SPARE_TIMEOUT {
+                let needed = node_list(&*waiting);
                 let why =
-                    format!("the cluster tolerates no more faults; not restarted: {}", joined(&*waiting));
+                    format!("the quorum cannot spare {needed}, because other nodes are faulty or not ready");
                 let doctor = self.setup.dir.command("doctor");
                 let hint =
                     format!("leave out --rolling to accept an outage, or find the fault with: {doctor}");

@@ -59,7 +59,7 @@ impl Supervisor {
         let Err(error) = restart.await else { return Ok(()) };
         let is_down = |node: &NodeInfo| ids.contains(&node.id) && node.state != NodeState::Running;
         if ids.iter().all(|id| before.of(*id) == program) && self.info().nodes.iter().any(is_down) {
-            let restart = self.setup.dir.command("cluster restart");
+            let restart = self.setup.dir.command("cluster restart").list(ids);
             let path = program.display();
             return Err(error
                 .hint(format!("if {path} was overwritten, put the old program back, and run: {restart}")));

@@ -122,14 +122,26 @@ pub(super) fn judge(status: &mut ClusterStatus, no_leader: Option<&String>) {
     };
     let serves = matches!(status.health, Health::Healthy | Health::Degraded);
     status.tolerates_more = serves.then(|| status.tolerates.min(sound.len().saturating_sub(quorum) as u64));
-    status.indispensable = if status.tolerates == 0 || sound.len() > quorum {
-        Vec::new()
-    } else if serves && sound.len() < quorum {
-        // Some faulty node completes the quorum.
-        status.nodes.iter().filter(|node| node.votes() && node.reachable).map(|node| node.id).collect()
-    } else {
-        sound.into_iter().collect()
-    };
+    status.indispensable = indispensable(status, &sound, quorum);
     status.healthy = status.health == Health::Healthy;
     status.findings = found;
+}
+
+/// The nodes that the quorum cannot spare. `sound` are the voters without a known fault.
+fn indispensable(status: &ClusterStatus, sound: &BTreeSet<NodeId>, quorum: usize) -> Vec<NodeId> {
+    // The links of a node that has only just started are not measured yet.
+    let is_measured =
+        |node: &ObservedNode| node.report.as_ref().is_some_and(|it| it.measurements.is_settled());
+    let is_dependable =
+        |node: &&ObservedNode| sound.contains(&node.id) && is_measured(node) && status.is_ready(node);
+    let dependable: Vec<NodeId> = status.nodes.iter().filter(is_dependable).map(|node| node.id).collect();
+    let serves = status.tolerates_more.is_some();
+    if status.tolerates == 0 || dependable.len() > quorum {
+        Vec::new()
+    } else if serves && dependable.len() < quorum {
+        // Some other node completes the quorum.
+        status.nodes.iter().filter(|node| node.votes() && node.reachable).map(|node| node.id).collect()
+    } else {
+        dependable
+    }
 }

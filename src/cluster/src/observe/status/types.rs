@@ -32,7 +32,7 @@ pub struct ClusterStatus {
     pub healthy: bool,
     /// How many more faults the cluster tolerates; `None` unless it serves.
     pub tolerates_more: Option<u64>,
-    /// The nodes that the quorum cannot spare, because faults have used up the cluster's tolerance.
+    /// The nodes that the quorum cannot spare, because too many others are faulty, behind or only just started.
     pub indispensable: Vec<NodeId>,
     /// What is wrong, the most urgent first.
     pub findings: Vec<Finding>,
