@@ -230,6 +230,18 @@ async fn an_older_copy_of_the_operators_directory_reuses_no_id_and_can_change_th
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn pbft_grows_to_a_higher_tolerance_while_a_member_is_down() {
+    let mut site = Site::new(Protocol::Pbft, 6);
+    let mut nodes = Vec::new();
+    for id in 1..=5 {
+        nodes.push(site.join::<Sum>(id).await.unwrap());
+    }
+    let seventh = site.cluster.invite(&site.addresses[6]).await.unwrap();
+    nodes.push(site.join::<Sum>(seventh).await.unwrap());
+    site.cluster.change_members(&[seventh], &[]).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn pbft_keeps_its_first_tolerance_and_limits_its_clients() {
     let mut site = Site::new(Protocol::Pbft, 7);
     let mut nodes = Vec::new();

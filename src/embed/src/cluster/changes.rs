@@ -237,10 +237,9 @@ impl Cluster {
                 Some(lacking) => Ok(Step::Wait(waiting_for(&lacking))),
                 None => self.sign(now.change_to(&roles, &desired, &self.listed()).map_err(unlisted)?),
             },
-            ChangeStep::CatchUp(lacking) | ChangeStep::Spread(lacking) => {
-                Ok(Step::Wait(waiting_for(&lacking)))
-            }
-            ChangeStep::Done => Ok(Step::Done),
+            ChangeStep::CatchUp(lacking) => Ok(Step::Wait(waiting_for(&lacking))),
+            // `Spread` matters only before `min_faults` is raised, which this library never does.
+            ChangeStep::Spread(_) | ChangeStep::Done => Ok(Step::Done),
         }
     }
 
