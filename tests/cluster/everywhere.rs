@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{BufRead as _, BufReader};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use clap::CommandFactory as _;
@@ -225,18 +225,27 @@ const ELSEWHERE: &str =
 const WITHOUT_A_CLUSTER: &str = "cluster up, cluster new, cluster list, keys generate, trace export, byzantine list, learn, \
                                  check, test, sim, bench growth, bench kubernetes, bench attacks, version, completions";
 
+/// The name of each command that the help shows, and of each group of commands. Each name ends with a space.
+fn command_names() -> Vec<String> {
+    consensusctl_protocols::register();
+    let cli = consensusctl_cli::Cli::command();
+    let mut names = Vec::new();
+    let mut open = vec![(String::new(), &cli)];
+    while let Some((words, command)) = open.pop() {
+        let shown = command.get_subcommands().filter(|it| !it.is_hide_set());
+        open.extend(shown.map(|it| (format!("{words}{} ", it.get_name()), it)));
+        names.push(words);
+    }
+    names
+}
+
 #[test]
 fn no_subcommand_is_left_out() {
-    consensusctl_protocols::register();
     let run = [EVERYWHERE, UNDER_BFT, MEMBERS, NEED_A_SUPERVISOR, STOPPED].into_iter().flat_map(str::lines);
     let named = [IN_CODE, ELSEWHERE, WITHOUT_A_CLUSTER].into_iter().flat_map(|list| list.split(", "));
     let lines: Vec<String> = run.chain(named).map(|line| format!("{line} ")).collect();
-    let cli = consensusctl_cli::Cli::command();
-    let mut open = vec![(String::new(), &cli)];
-    while let Some((words, command)) = open.pop() {
-        assert!(lines.iter().any(|line| line.starts_with(&words)), "{words}is not tested on several hosts");
-        let shown = command.get_subcommands().filter(|it| !it.is_hide_set());
-        open.extend(shown.map(|it| (format!("{words}{} ", it.get_name()), it)));
+    for name in command_names() {
+        assert!(lines.iter().any(|line| line.starts_with(&name)), "{name}is not tested on several hosts");
     }
 }
 
@@ -285,41 +294,75 @@ fn run_every_subcommand(mut site: Site) {
     run_script(&site, STOPPED);
 }
 
+/// The commands whose JSON is not stable.
+const UNSTABLE: [&str; 7] = ["bench ", "learn ", "sim ", "test ", "top ", "trace ", "ui "];
+
+/// The stable commands that `golden_json` does not run, because they need an etcd, hosts or root, are servers, or print no JSON.
+const WITHOUT_GOLDEN_JSON: [&str; 8] = [
+    "import ",
+    "export ",
+    "member move ",
+    "node init ",
+    "node install ",
+    "etcd ",
+    "gateway ",
+    "completions ",
+];
+
 #[test]
 fn golden_json() {
-    const FURTHER: &str = "\
+    let names = command_names();
+    let mut site = Site::supervised("pbft");
+    site.options = &["--output", "json"];
+    add_input_files(&site);
+    for file in ["proof.json", "cluster.toml"] {
+        let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/stable/evidence").join(file);
+        fs::copy(fixture, site.path(&format!("evidence-{file}"))).unwrap();
+    }
+    fs::write(site.path("history.log"), "INFO  jepsen.util - 0\t:invoke\t:read\tnil\n").unwrap();
+    let [fifth, sixth] = [5, 6].map(|id| site.lab.address(id));
+    let further = format!(
+        "\
 cluster list
 version
 byzantine list
 byzantine set 4 silent
 status
 byzantine clear 4
+evidence show evidence-proof.json --config evidence-cluster.toml
+evidence verify evidence-proof.json --config evidence-cluster.toml
+check history.log
+{HEALTHY}
 member set 1,2,3,4
+member add --learner 5={fifth}
+member promote 5
+member remove 5 --force
+member replace --force 4 6={sixth}
+{HEALTHY}
+member recover 6
+{HEALTHY}
 keys generate --nodes 1 --out new-keys
-cluster new new.toml --member 127.0.0.1:1";
-    consensusctl_protocols::register();
-    let mut site = Site::supervised("pbft");
-    site.options = &["--output", "json"];
-    add_input_files(&site);
+cluster new new.toml --member 127.0.0.1:1"
+    );
+    let anew = format!(
+        "cluster up --name new --nodes 1 --port {}\nbackup restore a.backup --name restored --nodes 1 --port {}",
+        site.lab.ports[4], site.lab.ports[5]
+    );
+    let scripts = [EVERYWHERE, UNDER_BFT, &further, NEED_A_SUPERVISOR, STOPPED, &anew];
+    let lines = scripts.into_iter().flat_map(str::lines).map(|line| line.split(" => ").next().unwrap());
+    let is_stable = |line: &str| !UNSTABLE.iter().any(|name| line.starts_with(name));
+    let mut not_run: Vec<&String> = names.iter().filter(|name| is_stable(name)).collect();
     let mut found = Entries::new();
-    let anew = format!("cluster up --name new --nodes 1 --port {}", site.lab.ports[4]);
-    let scripts = [EVERYWHERE, UNDER_BFT, FURTHER, NEED_A_SUPERVISOR, STOPPED, &anew];
-    for line in scripts.into_iter().flat_map(str::lines) {
-        let line = line.split(" => ").next().unwrap();
-        if line.starts_with("bench") || line.starts_with("trace") {
-            continue;
-        }
-        let mut command = consensusctl_cli::Cli::command();
-        let mut name = String::new();
-        for word in line.split(' ') {
-            let Some(child) = command.find_subcommand(word).cloned() else { break };
-            name = format!("{name}{word} ");
-            command = child;
-        }
+    for line in lines.filter(|line| is_stable(line)) {
+        let is_named = |name: &&String| format!("{line} ").starts_with(*name);
+        let name = names.iter().filter(is_named).max_by_key(|name| name.len()).unwrap();
+        not_run.retain(|name| !is_named(name));
         for document in serde_json::Deserializer::from_str(&site.ok(line)).into_iter() {
             add_fields(&format!("{name}$"), &document.unwrap_or_else(|_| panic!("{line}")), &mut found);
         }
     }
+    not_run.retain(|name| !WITHOUT_GOLDEN_JSON.iter().any(|without| without.starts_with(*name)));
+    assert!(not_run.is_empty(), "no golden file holds the JSON of {not_run:?}");
     let kept = golden("json.txt", &found);
     // Whether a list has items, such as findings or suspicions, may depend on the machine.
     let is_always_there = |path: &&String| !path.contains('.');
