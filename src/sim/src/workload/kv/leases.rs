@@ -101,7 +101,7 @@ impl<P: Simulated> World<P, Kv> {
         }
         let request = Self::request_for(self.credential(n, ROOT, None), Command { session: None, op }, None);
         self.request(n, ReplyTo::Nobody, request);
-        let is_random = self.plan.options.scenario.is_none() && self.plan.options.link.is_none();
+        let is_random = self.plan.options.script().is_none() && self.plan.options.link.is_none();
         if renews && is_random && self.progress.calm.is_none() {
             self.renew_as_stranger(n);
         }
