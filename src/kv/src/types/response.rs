@@ -107,8 +107,8 @@ fn bytes_of(kvs: &[KeyValue]) -> usize {
 }
 
 impl KeyValue {
-    /// The bytes of memory that a pair takes if it shares its key and value with the store. Each of the two needs a small
-    /// allocation for its reference count.
+    /// The bytes of memory that a pair takes if it shares its key and value with the store. The key and the value each
+    /// need a small allocation for a reference count.
     pub const SHARING_BYTES: usize = size_of::<Self>() + 2 * 32;
 
     /// How many bytes the key-value pair counts towards the size of a result.
