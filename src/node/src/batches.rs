@@ -6,6 +6,7 @@
 //! tasks there have had a turn. Answers return to these threads together. Nothing waits for a timer.
 
 use std::sync::mpsc;
+use std::time::Duration;
 
 use consensusctl_core::StateMachine;
 use consensusctl_engine::ExecutorWork;
@@ -18,6 +19,14 @@ use crate::runtime::CLIENT_THREADS;
 
 /// The maximum number of items in a batch. The limit bounds how long the receiver's other work waits for a batch.
 const MAX_BATCH: usize = 256;
+
+/// How many bytes of replies a thread may make before the client threads must have had a turn.
+const REPLY_BYTES_PER_TURN: usize = 16 << 20;
+
+/// How long a thread waits for one turn of the client threads.
+///
+/// Without a limit, a client thread that waits for the waiting thread would cause a deadlock.
+const MAX_TURN_WAIT: Duration = Duration::from_secs(5);
 
 /// Collects items, and passes them to another thread in batches. The queue is bounded only by the node's limit on
 /// requests in progress.
@@ -91,6 +100,36 @@ pub(crate) fn answer_all<R: Send + 'static>(answers: Vec<(Responder<R>, R)>, epo
     }
 }
 
+/// Keeps a thread from making large replies faster than the client threads take them.
+///
+/// A request of a few bytes can have a reply of many megabytes, which no limit counts until its call has received it.
+/// The thread waits for a turn of the client threads, and not for the calls themselves. Otherwise, a client could stop
+/// the node by not reading a stream.
+#[derive(Debug, Default)]
+pub(crate) struct ReplyPace {
+    /// The size of the replies since the last turn, in bytes.
+    bytes: usize,
+}
+
+impl ReplyPace {
+    /// Counts replies that have just been sent. Blocks if it is time for a turn of the client threads.
+    pub(crate) fn after_sending(&mut self, bytes: usize) {
+        self.bytes = self.bytes.saturating_add(bytes);
+        if self.bytes < REPLY_BYTES_PER_TURN {
+            return;
+        }
+        self.bytes = 0;
+        let (finish, finished) = mpsc::channel::<()>();
+        CLIENT_THREADS.spawn(async move {
+            // The task of `answer_all` has only woken the calls so far.
+            yield_now().await;
+            drop(finish);
+        });
+        // Nothing is sent, so the result is always an error.
+        let _ = finished.recv_timeout(MAX_TURN_WAIT);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -115,5 +154,31 @@ mod tests {
         let arrived: Vec<_> = arrived.iter().collect();
         assert!(arrived.iter().all(|batch| batch.len() <= MAX_BATCH));
         assert_eq!(arrived.concat(), items.collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn after_many_bytes_of_replies_a_thread_waits_for_the_busy_client_threads() {
+        const BUSY_TIME: Duration = Duration::from_millis(200);
+
+        let (busy, are_busy) = mpsc::channel();
+        let occupy_thread = |_| {
+            let busy = busy.clone();
+            let (interrupt, interrupted) = mpsc::channel::<()>();
+            let task = CLIENT_THREADS.spawn(async move {
+                busy.send(()).unwrap();
+                interrupted.recv_timeout(BUSY_TIME).is_ok()
+            });
+            are_busy.recv().unwrap();
+            (interrupt, task)
+        };
+        let tasks: Vec<_> = (0..crate::worker_threads()).map(occupy_thread).collect();
+        let mut pace = ReplyPace::default();
+        pace.after_sending(REPLY_BYTES_PER_TURN / 2);
+        pace.after_sending(REPLY_BYTES_PER_TURN / 2);
+        let was_busy = |(interrupt, task): (mpsc::Sender<()>, tokio::task::JoinHandle<bool>)| {
+            let _ = interrupt.send(());
+            matches!(CLIENT_THREADS.block_on(task), Ok(true))
+        };
+        assert!(!tasks.into_iter().all(was_busy), "no client thread has had a turn");
     }
 }

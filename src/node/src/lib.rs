@@ -59,6 +59,9 @@
 //! no table is shared and no lock is needed. Under BFT, the channel stays with the core task instead: the state
 //! machine's outcome goes back to the protocol, and the reply is sent when enough nodes have returned the same outcome.
 //!
+//! After many megabytes of replies, the apply thread and the query thread wait until the threads that serve clients have
+//! had a turn. So large replies do not pile up in front of busy calls.
+//!
 //! An [`Observer`](consensusctl_core::machine::Observer) follows the state machine on the apply thread. In the
 //! background, a thread writes the rollback markers, and a task announces the node's address if it has changed.
 //!

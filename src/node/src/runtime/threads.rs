@@ -27,7 +27,7 @@ use tokio::sync::watch;
 use super::clock::Clock;
 use super::counters::{NodeCounters, free_bytes};
 use super::quarantine::Quarantine;
-use crate::batches::answer_all;
+use crate::batches::{ReplyPace, answer_all};
 use crate::failure::NodeFailure;
 use crate::messages::{ApplyProgress, QuietProgress, ToApply, ToLog, ToQueries, ToSegments, ToSnapshotStore};
 use crate::reply::{NodeReply, Responder};
@@ -232,6 +232,7 @@ pub(crate) fn run_apply<P: Protocol, M: StateMachine>(
 ) -> Result<(), UndecodableSlot> {
     let mut apply_loop = ApplyLoop::<P, Responder<M::Reply>>::default();
     let mut done = Executed::default();
+    let mut pace = ReplyPace::default();
     // Recovery may have left background work.
     let resume = ToApply::Work { work: ExecutorWork::Continue, replies: Vec::new() };
     for item in std::iter::once(resume).chain(work) {
@@ -245,7 +246,15 @@ pub(crate) fn run_apply<P: Protocol, M: StateMachine>(
                 let began = context.clock.now();
                 for slot in slots {
                     if done.is_full() {
-                        finish_round(context, &mut apply_loop, &executor, observer, &mut done, channels);
+                        finish_round(
+                            context,
+                            &mut apply_loop,
+                            &executor,
+                            observer,
+                            &mut done,
+                            channels,
+                            &mut pace,
+                        );
                     }
                     apply_loop.execute(
                         ExecutorWork::Commit(vec![slot]),
@@ -286,7 +295,7 @@ pub(crate) fn run_apply<P: Protocol, M: StateMachine>(
             }
             ToApply::Stop => return Ok(()),
         }
-        finish_round(context, &mut apply_loop, &executor, observer, &mut done, channels);
+        finish_round(context, &mut apply_loop, &executor, observer, &mut done, channels, &mut pace);
     }
     Ok(())
 }
@@ -299,11 +308,14 @@ fn finish_round<P: Protocol, M: StateMachine>(
     observer: &mut dyn Observer<M>,
     done: &mut Executed<M>,
     channels: &ApplyChannels<M>,
+    pace: &mut ReplyPace,
 ) {
+    let reply_bytes = done.reply_bytes;
     if let Some(index) = done.applied {
         context.recorder.record(|| RawEvent::Executed(index));
     }
     apply_loop.finish_round(executor, observer, done, |output| deliver(context, executor, channels, output));
+    pace.after_sending(reply_bytes);
 }
 
 /// Serves reads that may take a long time, each from its own copy of the state, while the apply thread continues.
@@ -311,14 +323,20 @@ pub(crate) fn run_queries<P: Protocol, M: StateMachine>(
     context: &ThreadContext<P>,
     work: &Receiver<ToQueries<M>>,
 ) {
+    let mut pace = ReplyPace::default();
     while let Ok(item) = work.recv() {
         if !context.may_continue() {
             return;
         }
         match item {
             ToQueries::Read(query, reply) => {
-                let epoch = || context.epoch.load(Ordering::Relaxed);
-                reply.send_with(|| NodeReply { reply: query.answer(), epoch: epoch() });
+                let mut reply_bytes = 0;
+                reply.send_with(|| {
+                    let reply = query.answer();
+                    reply_bytes = M::reply_size_hint(&reply);
+                    NodeReply { reply, epoch: context.epoch.load(Ordering::Relaxed) }
+                });
+                pace.after_sending(reply_bytes);
             }
             ToQueries::Scan(scan, state) => scan(&state),
         }
