@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use consensusctl_kv::{Command, Op, PutRequest};
+use consensusctl_kv::{Command, Op, PutRequest, RangeRequest, TxnOp, TxnRequest};
 use consensusctl_node::NodeConfig;
 use consensusctl_raft::Raft;
 use futures_util::FutureExt as _;
@@ -66,7 +66,7 @@ async fn a_cancelled_call_keeps_its_permit_until_its_request_ends() {
     let (node, _data) = start().await;
     let queues = Arc::new(Queues::new(1));
     let flow = Flow::default();
-    let admit = || queues.admit(&flow, 0, AnsweredBy::Cluster);
+    let admit = || queues.admit(&flow, &Op::OpenSession, 0, AnsweredBy::Cluster);
     let upstream = NodeUpstream::start(node.handle.clone(), Arc::clone(&queues));
     node.replica.pause();
     let command =
@@ -76,4 +76,19 @@ async fn a_cancelled_call_keeps_its_permit_until_its_request_ends() {
     assert!(admit().now_or_never().is_none());
     node.replica.resume();
     timeout(TIMEOUT, admit()).await.unwrap();
+}
+
+#[tokio::test]
+async fn transactions_with_many_scans_wait_for_each_other_but_others_do_not_wait_for_them() {
+    let queues = Queues::new(100);
+    let flow = Flow::default();
+    let admit = |scans, bytes, answered_by| {
+        let range = RangeRequest { key: "a".into(), range_end: "z".into(), ..RangeRequest::default() };
+        let op = Op::Txn(TxnRequest { success: vec![TxnOp::Range(range); scans], ..TxnRequest::default() });
+        queues.admit(&flow, &op, bytes, answered_by).now_or_never()
+    };
+    let admitted: Vec<_> = std::iter::from_fn(|| admit(128, 0, AnsweredBy::Cluster)).collect();
+    assert_eq!(admitted.len(), 3);
+    assert!(admit(1, 1 << 20, AnsweredBy::Cluster).is_some(), "a large request with one scan");
+    assert!(admit(128, 0, AnsweredBy::OwnState).is_some(), "a serializable read");
 }

@@ -104,6 +104,16 @@ impl Op {
         }
     }
 
+    /// How many key ranges the operation may scan. Each of them may cover the whole store.
+    pub fn scans(&self) -> usize {
+        match self {
+            Self::Range(range) => usize::from(!range.range_end.is_empty()),
+            Self::DeleteRange(delete) => usize::from(!delete.range_end.is_empty()),
+            Self::Txn(txn) => super::validate::scans(txn),
+            _ => 0,
+        }
+    }
+
     /// The memory that the operation's lists take, in bytes. This can be thirty times the size of the operation's
     /// encoding.
     pub fn list_bytes(&self) -> usize {

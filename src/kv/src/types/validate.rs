@@ -100,7 +100,8 @@ fn check_txn(txn: &TxnRequest, ops: usize, depth: usize) -> Result<(), KvError> 
     })
 }
 
-fn scans(txn: &TxnRequest) -> usize {
+/// The number of comparisons and operations on key ranges in a transaction, in all of its branches.
+pub(super) fn scans(txn: &TxnRequest) -> usize {
     let of_ops = txn.success.iter().chain(&txn.failure).map(|op| match op {
         TxnOp::Range(range) => usize::from(!range.range_end.is_empty()),
         TxnOp::DeleteRange(delete) => usize::from(!delete.range_end.is_empty()),

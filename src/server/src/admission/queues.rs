@@ -1,5 +1,6 @@
 //! [`Queues`]: all queues in which the calls of a server wait, with their limits.
 
+use consensusctl_kv::Op;
 use consensusctl_telemetry::{Limit, Usage};
 
 use super::budget::memory_usage;
@@ -31,6 +32,11 @@ const UNIT_BYTES: usize = 8 << 10;
 /// The capacity of the fair queue for large requests, in units of `UNIT_BYTES` (4 MiB in total).
 const MAX_UNITS: usize = 512;
 
+/// How many scans of key ranges may be executed at the same time. The first scan of each request does not count.
+///
+/// A small transaction can scan the whole store hundreds of times, while all later requests wait.
+const MAX_EXTRA_SCANS: usize = 256;
+
 /// How many tasks may continue after their callers have given up. Each task may hold a large request.
 const MAX_DETACHED: usize = 64;
 
@@ -58,14 +64,32 @@ pub(crate) enum AnsweredBy {
     OwnState,
 }
 
+/// The queues for the requests of one [`AnsweredBy`].
+struct RequestQueues {
+    /// The queue in which transactions with several scans wait first. Each scan after the first is a unit.
+    scans: FairQueue,
+    /// The queue in which large requests wait next, in units of [`UNIT_BYTES`].
+    large: FairQueue,
+    /// The queue in which all requests wait last.
+    calls: FairQueue,
+}
+
+impl RequestQueues {
+    fn new(max_executing: usize) -> Self {
+        Self {
+            scans: FairQueue::new(MAX_EXTRA_SCANS),
+            large: FairQueue::new(MAX_UNITS),
+            calls: FairQueue::new(max_executing),
+        }
+    }
+}
+
 /// The queues and the stream limits that all ports of a server share.
 pub(crate) struct Queues {
-    /// The queue for requests that the cluster answers.
-    cluster_requests: FairQueue,
-    /// The queue for requests that the server answers from its own state, without asking the cluster.
-    local_requests: FairQueue,
-    /// The queue in which large requests wait first, in units of [`UNIT_BYTES`].
-    large_requests: FairQueue,
+    /// The queues for requests that the cluster answers.
+    cluster_requests: RequestQueues,
+    /// The queues for requests that the server answers from its own state, without asking the cluster.
+    local_requests: RequestQueues,
     /// The queue for tasks that continue even if their callers give up.
     pub(crate) detached_tasks: FairQueue,
     /// The queue for computing the digests of large results.
@@ -90,9 +114,8 @@ impl Queues {
     pub(crate) fn new(max_executing: usize) -> Self {
         let call_memory = ConnectionSlots::of_this_process().limit();
         Self {
-            cluster_requests: FairQueue::new(max_executing),
-            local_requests: FairQueue::new(MAX_EXECUTING),
-            large_requests: FairQueue::new(MAX_UNITS),
+            cluster_requests: RequestQueues::new(max_executing),
+            local_requests: RequestQueues::new(MAX_EXECUTING),
             detached_tasks: FairQueue::new(MAX_DETACHED),
             digests: FairQueue::new(MAX_DIGESTS),
             fetches: FairQueue::new(capacity_for_results(call_memory)),
@@ -112,19 +135,24 @@ impl Queues {
         [(Limit::Memory, memory_usage())].into_iter().chain(process).chain(self.streams.usage())
     }
 
-    /// Waits until a request of `bytes` bytes may be passed on to the store. Cancel safe.
-    pub(crate) async fn admit(&self, flow: &Flow, bytes: usize, answered_by: AnsweredBy) -> Permit {
-        let size_permit = match bytes / UNIT_BYTES {
-            0 => None,
-            // In boxes, because space for the wait and its permit would make every call larger.
-            units => Some(Box::new(Box::pin(self.large_requests.acquire_many(flow, units)).await)),
-        };
-        let queue = match answered_by {
+    /// Waits until a request for `op` that has `bytes` bytes may be passed on to the store. Cancel safe.
+    pub(crate) async fn admit(&self, flow: &Flow, op: &Op, bytes: usize, answered_by: AnsweredBy) -> Permit {
+        let queues = match answered_by {
             AnsweredBy::Cluster => &self.cluster_requests,
             AnsweredBy::OwnState => &self.local_requests,
         };
-        let mut permit = queue.acquire(flow).await;
-        permit.attached = size_permit;
+        let extra_scans = op.scans().saturating_sub(1);
+        let mut earlier = None;
+        for (queue, units) in [(&queues.scans, extra_scans), (&queues.large, bytes / UNIT_BYTES)] {
+            if units > 0 {
+                // In boxes, because space for the wait and its permit would make every call larger.
+                let mut permit = Box::new(Box::pin(queue.acquire_many(flow, units)).await);
+                permit.attached = earlier;
+                earlier = Some(permit);
+            }
+        }
+        let mut permit = queues.calls.acquire(flow).await;
+        permit.attached = earlier;
         permit
     }
 }

@@ -80,7 +80,7 @@ impl SharedService {
         let identity = self.identify(caller).await?;
         validate(op, &self.settings.limits()).map_err(store_error)?;
         let permit = match self.flow_of(caller, &identity) {
-            Some(flow) => Some(self.queues.admit(&flow, bytes, answered_by).await),
+            Some(flow) => Some(self.queues.admit(&flow, op, bytes, answered_by).await),
             None => None,
         };
         Ok(RequestTicket { identity, bytes, permit })
