@@ -89,6 +89,14 @@ impl WatchLoop {
         }
     }
 
+    /// Puts off the check of a [`WatchStep::Authorize`], and frees the events that wait for the check. The next step asks
+    /// again, with the latest events.
+    pub fn postpone_check(&mut self) {
+        if matches!(self.stage, Stage::Authorizing(..)) {
+            self.stage = Stage::Waiting;
+        }
+    }
+
     /// Records that a new watch has passed the `check` from [`WatchAccess::before_creating`].
     pub fn on_admitted(&mut self, check: &WatchCheck) {
         self.access.on_created(check);
@@ -125,6 +133,9 @@ mod tests {
         assert!(WatchLoop::sleep_through(&mut stream.watches, &events, 0));
         events.push(Update::Permissions);
         assert!(!WatchLoop::sleep_through(&mut stream.watches, &events, 0));
+        assert!(matches!(stream.step(|| events.clone()), WatchStep::Authorize(_)));
+        stream.postpone_check();
+        events.push(Update::Permissions);
         assert!(matches!(stream.step(|| events.clone()), WatchStep::Authorize(_)));
         stream.on_authorized();
         assert!(stream.is_authorized(&events));

@@ -22,6 +22,7 @@ use prost::Message as _;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 
+use super::stream_task::run_apart;
 use crate::admission::connection_slots::HeldMemory;
 use crate::api::errors::{ExecuteResult, malformed, mismatch, store_error, store_error_of};
 use crate::service::SharedService;
@@ -94,6 +95,13 @@ impl LargeRead {
         Ok(false)
     }
 
+    /// Reads the next page, and counts its memory, because the client may never ask for the page.
+    async fn with_next_page(mut self) -> Result<(Self, Option<HeldMemory>), Status> {
+        self.advance().await?;
+        let held = self.caller.hold(self.paging.pages.bytes());
+        Ok((self, held))
+    }
+
     fn finish(self) -> (RangeResponse, Header) {
         (self.paging.pages.finish(), self.header.expect("a read has at least one page"))
     }
@@ -130,8 +138,8 @@ impl LargeRead {
     /// Only the last of them has the fields other than the keys, such as the header.
     fn parts(self) -> impl Stream<Item = Result<pb::RangeResponse, Status>> + Send {
         stream::try_unfold(Some(self), |read| async {
-            let Some(mut read) = read else { return Ok(None) };
-            read.advance().await?;
+            let Some(read) = read else { return Ok(None) };
+            let (mut read, _held) = run_apart(read.with_next_page()).await?;
             if read.paging.pages.request().is_some() {
                 return Ok(Some((part(read.paging.pages.take()), Some(read))));
             }

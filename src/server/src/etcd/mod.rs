@@ -12,5 +12,6 @@ pub(crate) mod lease;
 pub(crate) mod lock;
 pub(crate) mod maintenance;
 pub(crate) mod session;
+mod stream_task;
 mod wait_queue;
 pub(crate) mod watch;

@@ -28,6 +28,7 @@ use tokio_stream::wrappers::IntervalStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::catch_up::{CatchUp, CatchUpMemory};
+use super::stream_task::run_apart;
 use crate::admission::connection_slots::HeldMemory;
 use crate::admission::stream_limit::{Share, StreamHolder};
 use crate::admission::streams::WATCH_BYTES;
@@ -157,9 +158,10 @@ struct WatchSession {
 impl WatchSession {
     /// Waits for the next response on the watch stream. An error ends the stream.
     ///
-    /// This method drives the stream, and is called only while the client is reading. So no work is done for a client
-    /// that has stopped reading.
+    /// This method drives the stream, and is called only while the client is reading. The method may therefore stop
+    /// for good at its first `await`, where it must hold nothing that is shared or uncounted: see [`run_apart`].
     async fn next(&mut self) -> Result<pb::WatchResponse, Status> {
+        let mut has_yielded = false;
         loop {
             match self.stream.step(|| self.subscription.events()) {
                 WatchStep::Send(watch_response) => {
@@ -178,8 +180,16 @@ impl WatchSession {
                     self.count_memory();
                     self.handle_event().await?;
                 }
+                // A check keeps megabytes of events, so the earlier responses must be on their way first.
+                WatchStep::Authorize(_) if !has_yielded => {
+                    self.stream.postpone_check();
+                    yield_now().await;
+                    has_yielded = true;
+                }
                 WatchStep::Authorize(action) => {
-                    let verdict = Box::pin(self.service.authorize(&self.caller, action)).await;
+                    let service = Arc::clone(&self.service);
+                    let caller = self.caller.clone();
+                    let verdict = run_apart(async move { service.authorize(&caller, action).await }).await;
                     verdict.map_err(|why| {
                         Status::unavailable(format!(
                             "permissions have changed, so watch again: {}",
@@ -273,7 +283,7 @@ impl WatchSession {
                 Err(status) => store_error_of(&status).map(Err).ok_or(status),
             }
         };
-        self.waiting = Some((request, Box::pin(admission)));
+        self.waiting = Some((request, Box::pin(run_apart(admission))));
     }
 
     fn carry_out(&mut self, request: RequestUnion) {

@@ -1,4 +1,4 @@
-//! A client makes many small writes with huge results.
+//! A client makes many small requests with huge results, or does not read the results.
 
 use consensusctl_client::proto::pb::etcdserverpb::kv_client::KvClient;
 use consensusctl_client::proto::pb::etcdserverpb::{self as pb, request_op::Request};
@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use tonic::transport::Channel;
 
 use super::Victim;
-use crate::support::{Lab, Mode};
+use crate::support::{Lab, Mode, TIMEOUT};
 
 fn txn(requests: impl IntoIterator<Item = Request>) -> pb::TxnRequest {
     let success = requests.into_iter().map(|request| pb::RequestOp { request: Some(request) }).collect();
@@ -87,4 +87,27 @@ fn the_results_of_writes_that_nobody_reads_count_towards_the_limit() {
         });
         assert!(node.check("writes whose results are not read"));
     }
+}
+
+#[test]
+fn streams_of_ranges_that_nobody_reads_hold_up_no_other_read() {
+    /// More than the node executes at a time.
+    const STREAMS: usize = 1200;
+    const CONNECTIONS: usize = 12;
+
+    let lab = one_node("raft", 1024);
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let endpoint = Channel::from_shared(format!("http://{}", lab.address(1))).unwrap();
+        let mut reader = KvClient::new(endpoint.clone().timeout(TIMEOUT).connect().await.unwrap());
+        reader.txn(txn((0..128).map(|key| put(format!("k{key}"))))).await.unwrap();
+        let range = pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
+        let mut unread = Vec::new();
+        for _ in 0..CONNECTIONS {
+            let mut deaf = KvClient::new(endpoint.clone().initial_stream_window_size(0).connect_lazy());
+            for _ in 0..STREAMS / CONNECTIONS {
+                unread.push(deaf.range_stream(range.clone()).await.unwrap());
+            }
+        }
+        reader.range(pb::RangeRequest { serializable: true, ..range }).await.unwrap();
+    });
 }

@@ -1,0 +1,22 @@
+//! [`run_apart`]: how a response stream calls the store.
+//!
+//! After a small response, the gRPC library polls a stream once more before it sends the response. The library polls
+//! again only if the client reads. So a call that the stream polled itself could stop halfway, and keep its permit and
+//! its uncounted result for as long as the client likes.
+
+use tokio::task::JoinSet;
+use tonic::Status;
+
+/// Starts `work` at once on a task of its own, and returns the result. Dropping the future cancels the work.
+pub(super) fn run_apart<T, F>(work: F) -> impl Future<Output = Result<T, Status>> + Send + use<T, F>
+where
+    T: Send + 'static,
+    F: Future<Output = Result<T, Status>> + Send + 'static,
+{
+    let mut task = JoinSet::new();
+    task.spawn(work);
+    async move {
+        let ended = task.join_next().await.expect("the set has one task");
+        ended.map_err(|error| Status::internal(error.to_string()))?
+    }
+}
