@@ -138,7 +138,10 @@ fn indispensable(status: &ClusterStatus, sound: &BTreeSet<NodeId>, quorum: usize
     let serves = status.tolerates_more.is_some();
     if status.tolerates == 0 || dependable.len() > quorum {
         Vec::new()
-    } else if serves && dependable.len() < quorum {
+    } else if !serves {
+        // Without a leader, no node counts as ready, but the election needs the sound nodes.
+        sound.iter().copied().collect()
+    } else if dependable.len() < quorum {
         // Some other node completes the quorum.
         status.nodes.iter().filter(|node| node.votes() && node.reachable).map(|node| node.id).collect()
     } else {

@@ -38,6 +38,12 @@ fn a_node_that_was_stopped_on_purpose_is_reported_but_not_required() {
 }
 
 #[test]
+fn a_cluster_that_elects_a_leader_can_spare_no_sound_node() {
+    let nodes = vec![node(1, None), node(2, None), in_state(3, NodeState::Failed, Some("killed"))];
+    assert_eq!(status_of(nodes).indispensable, [NodeId(1), NodeId(2)]);
+}
+
+#[test]
 fn a_failed_or_paused_node_makes_the_cluster_unhealthy_and_is_named_with_its_reason() {
     let mut nodes: Vec<_> = (1..=3).map(|id| node(id, Some(2))).collect();
     nodes.push(in_state(4, NodeState::Paused, None));
