@@ -109,6 +109,24 @@ impl MessageReader {
     }
 }
 
+/// Wraps a connection for one call, whose request gets a body that is already encoded. The gRPC library's body is dropped.
+pub(crate) struct WithBody<S>(pub(crate) S, pub(crate) Body);
+
+impl<S: Service<http::Request<Body>>> Service<http::Request<Body>> for WithBody<S> {
+    type Response = S::Response;
+    type Error = S::Error;
+    type Future = S::Future;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
+        self.0.poll_ready(context)
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> S::Future {
+        let body = std::mem::take(&mut self.1);
+        self.0.call(request.map(|_| body))
+    }
+}
+
 /// Wraps a connection so that response bodies bypass the gRPC library, and can be read with a [`MessageReader`]. The
 /// library sees only empty bodies.
 #[derive(Clone, Debug)]

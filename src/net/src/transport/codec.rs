@@ -43,11 +43,11 @@ impl<P: Wire> LaneCodec<P> {
         Self { incoming, counters, protocol: PhantomData }
     }
 
-    /// Encodes `messages` as the body of a response.
+    /// Encodes `messages` as the body that this side sends: the response at a server, and the request at a client.
     ///
-    /// tonic's body keeps its largest buffer until the stream ends, and each client has streams of its own. So after a large
+    /// tonic's body keeps its largest buffer until the stream ends, and each peer has streams of its own. So after a large
     /// chunk, a new body takes over. No message is lost, because tonic yields a large chunk before it polls again.
-    pub(super) fn response_body(
+    pub(super) fn body(
         mut self,
         messages: impl Stream<Item = Result<P::Message, Status>> + Send + 'static,
     ) -> Body {
@@ -59,7 +59,10 @@ impl<P: Wire> LaneCodec<P> {
             });
             #[expect(clippy::default_trait_access, reason = "tonic hides the name of this type")]
             let compression = Default::default();
-            Body::new(EncodeBody::new_server(self.encoder(), rest, None, compression, None))
+            Body::new(match self.incoming {
+                Lane::Request(_) => EncodeBody::new_server(self.encoder(), rest, None, compression, None),
+                Lane::Response(_) => EncodeBody::new_client(self.encoder(), rest, None, None),
+            })
         };
         let mut body = new_body();
         Body::new(StreamBody::new(poll_fn(move |context| {
@@ -153,13 +156,22 @@ mod tests {
         let messages =
             [Ok(large.clone()), Ok(ToyMessage::ask(2)), Ok(large), Err(Status::aborted("the end"))];
         let codec = LaneCodec::<Toy>::new(Lane::Request(0), Arc::default());
-        let mut body = codec.response_body(tokio_stream::iter(messages));
+        let mut body = codec.body(tokio_stream::iter(messages));
         let mut next = async || body.frame().await.unwrap().unwrap();
         let first = next().await.into_data().unwrap();
         assert!(first.is_unique());
         assert!(next().await.into_data().unwrap().len() > first.len(), "the small message is included");
         let trailers = next().await.into_trailers().unwrap();
         assert_eq!(Status::from_header_map(&trailers).unwrap().message(), "the end");
+    }
+
+    #[tokio::test]
+    async fn a_request_frees_the_buffer_of_a_large_message_and_ends_without_trailers() {
+        let large = ToyMessage::Ask { number: 1, payload: vec![0; COALESCED_BYTES].into() };
+        let codec = LaneCodec::<Toy>::new(Lane::Response(0), Arc::default());
+        let mut body = codec.body(tokio_stream::once(Ok(large)));
+        assert!(body.frame().await.unwrap().unwrap().into_data().unwrap().is_unique());
+        assert!(body.frame().await.is_none());
     }
 
     #[test]

@@ -49,6 +49,9 @@ pub enum Probe {
 /// kernel read that page first, which would delay the commit.
 const PAGE_BYTES: u64 = 4096;
 
+/// The capacity in bytes to which the write buffer shrinks once the batches are small again.
+const KEPT_BUFFER_BYTES: usize = 256 << 10;
+
 /// What a log has done since it was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct LogCounters {
@@ -345,6 +348,7 @@ impl Wal {
         let page_end = (self.active.end + bytes).next_multiple_of(PAGE_BYTES).min(self.active.bytes);
         self.buffer.resize((page_end - self.active.end) as usize, 0);
         let written = self.active.file.write_at(self.active.end, &self.buffer);
+        self.buffer.shrink_to(KEPT_BUFFER_BYTES.max(4 * self.buffer.len()));
         self.or_fail(written.map_err(cannot("write", &self.active.path)))?;
         let offset = self.active.end;
         let first = self.next_lsn;

@@ -17,13 +17,14 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tokio_stream::StreamExt;
+use tonic::codec::Codec as _;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::{Channel, ClientTlsConfig, Endpoint};
 use tonic::{Code, Request, Status};
 
 use super::coalescing::Connector;
 use super::probe::Prober;
-use crate::framing::Undecoded;
+use crate::framing::{Undecoded, WithBody};
 use crate::socket::SocketStatistics;
 use crate::tls::{self, ClientTls, Credentials};
 use crate::transport::codec::LaneCodec;
@@ -31,7 +32,6 @@ use crate::transport::endpoint::{self, CONNECT_TIMEOUT};
 use crate::transport::handshake::SharedHandshake;
 use crate::transport::handshake::heartbeats::Sender;
 use crate::transport::handshake::metadata::{is_removal, write_introduction, write_stream_number};
-use crate::transport::streams::outlet::WithOutlet;
 use crate::transport::streams::peer::Peer;
 
 /// The backoff between attempts to connect to a peer.
@@ -259,14 +259,15 @@ async fn run_lane<P: Wire>(
 ) -> Status {
     let stream = rand::random();
     let (outgoing, _guard) = peer.open(Lane::Request(number), stream);
-    let mut request = Request::new(outgoing.map_while(Result::ok));
+    let mut request = Request::new(tokio_stream::empty());
     write_introduction(&identity.introduce(peer.context().peer), request.metadata_mut());
     write_stream_number(stream, request.metadata_mut());
     let path = format!("/{}/{}", P::SERVICE, P::LANES[number]);
     let path = PathAndQuery::try_from(path).expect("the names of a service and its RPCs make a path");
     let incoming = Lane::Response(number);
-    let codec = LaneCodec::<P>::new(incoming, Arc::clone(&peer.context().counters));
-    let channel = WithOutlet(channel, peer.outlet(Lane::Request(number)));
+    let mut codec = LaneCodec::<P>::new(incoming, Arc::clone(&peer.context().counters));
+    let body = codec.encoder().body(outgoing.take_while(Result::is_ok));
+    let channel = WithBody(channel, peer.outlet(Lane::Request(number)).wrap(body));
     let mut client = tonic::client::Grpc::new(Undecoded(channel));
     if let Err(error) = client.ready().await {
         return Status::unavailable(explain(&error));

@@ -251,7 +251,7 @@ impl<P: Wire> Service<http::Request<Body>> for PeerServer<P> {
                 Ok(accepted) => accepted.into_parts(),
                 Err(status) => return Ok(status.into_http()),
             };
-            let mut body = codec.response_body(messages);
+            let mut body = codec.body(messages);
             if let Some(outlet) = extensions.remove::<Outlet>() {
                 body = outlet.wrap(body);
             }

@@ -6,7 +6,6 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use consensusctl_core::transport::{Lane, LinkEvent, TRANSFER_REPORT_INTERVAL};
@@ -17,7 +16,6 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 use tonic::body::Body;
-use tonic::codegen::{Service, http};
 
 use crate::transport::endpoint::FRAME_BYTES;
 use crate::transport::faults::filter::LinkContext;
@@ -182,23 +180,5 @@ impl Outflow {
             self.throttled = Bytes::new();
         }
         Ok(Some(Frame::data(part)))
-    }
-}
-
-/// A connection whose request bodies pass through an [`Outlet`].
-pub(crate) struct WithOutlet<S>(pub(crate) S, pub(crate) Outlet);
-
-impl<S: Service<http::Request<Body>>> Service<http::Request<Body>> for WithOutlet<S> {
-    type Response = S::Response;
-    type Error = S::Error;
-    type Future = S::Future;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
-        self.0.poll_ready(context)
-    }
-
-    fn call(&mut self, request: http::Request<Body>) -> S::Future {
-        let outlet = self.1.clone();
-        self.0.call(request.map(|body| outlet.wrap(body)))
     }
 }
