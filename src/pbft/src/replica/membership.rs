@@ -40,17 +40,28 @@ use crate::state::repeats::{Answer, Repeats};
 /// It is a fraction of the limit for decoded messages, because decoding makes a change about ten times larger.
 const CHANGES_BYTES: usize = crate::options::MAX_DECODED_BYTES / 12;
 
+/// How old a configuration is when a replica adopts it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Age {
+    /// The replica already has a later configuration, and so introduces itself to no member of this one.
+    ///
+    /// Each introduction contains the whole history, so catching up would otherwise take quadratic time and memory.
+    Outdated,
+    /// The replica knows no later configuration.
+    Newest,
+}
+
 impl Replica {
     /// Switches to the next configuration, if `stable` is the checkpoint that ends the current one.
     pub(super) fn follow_successor(&mut self, stable: &Stable, out: &mut Out) {
         let ends = |next: &Configuration| stable.sequence() == next.index.into();
         if let Some(next) = self.ctx.successor.as_ref().filter(|next| ends(next)) {
             let next = ConfigurationCertificate { configuration: Arc::clone(next), stable: stable.clone() };
-            self.reconfigure(next, out);
+            self.reconfigure(next, Age::Newest, out);
         }
     }
 
-    fn reconfigure(&mut self, next: ConfigurationCertificate, out: &mut Out) {
+    fn reconfigure(&mut self, next: ConfigurationCertificate, age: Age, out: &mut Out) {
         let after = next.stable.sequence();
         let stable = next.stable.clone();
         let former = self.ctx.configurations.latest();
@@ -77,8 +88,10 @@ impl Replica {
         self.reads.reconfigure(self.ctx.now);
         self.repeats = Repeats::default();
         // The former members introduce themselves to the new ones.
-        for id in new.into_iter().filter(|_| former.quorum.contains(self.ctx.id)) {
-            self.introduce_members(id, Index::ZERO, out);
+        if age == Age::Newest && former.quorum.contains(self.ctx.id) {
+            for id in new {
+                self.introduce_members(id, Index::ZERO, out);
+            }
         }
         self.become_stable(stable, out);
         self.pool.restart(self.ctx.now);
@@ -105,7 +118,8 @@ impl Replica {
             }
             return Ok(());
         }
-        for next in successors {
+        let mut successors = successors.into_iter().peekable();
+        while let Some(next) = successors.next() {
             if next.configuration.index <= self.ctx.configuration.index {
                 continue;
             }
@@ -113,7 +127,8 @@ impl Replica {
                 return Err("the disk does not keep up");
             }
             probe!("a replica learns a configuration from another one");
-            self.reconfigure(next, out);
+            let age = if successors.peek().is_some() { Age::Outdated } else { Age::Newest };
+            self.reconfigure(next, age, out);
         }
         Ok(())
     }

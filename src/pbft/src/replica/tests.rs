@@ -144,6 +144,22 @@ fn peers_with_former_members_are_told_about_the_change_and_do_not_count_for_read
 }
 
 #[test]
+fn a_replica_that_catches_up_on_many_configurations_introduces_itself_only_in_the_newest() {
+    let signers = Signers::new(4);
+    let change = |number: u64| {
+        let members: &[u64] = if number.is_multiple_of(2) { &[1, 2, 3, 4] } else { &[1, 2, 3] };
+        signers.config_certificate_after(number - 1, [1, 2, 3], members, Sequence(number))
+    };
+    let out = &mut Out::default();
+    recover(2, Vec::new()).on_successors(NodeId(1), (1..=10).map(change).collect(), out).unwrap();
+    let introductions = out.messages.iter().filter_map(|sent| match &sent.message {
+        Message::Successors(changes) => Some((sent.to, changes.len())),
+        _ => None,
+    });
+    assert_eq!(introductions.collect::<Vec<_>>(), [(NodeId(4), 10)]);
+}
+
+#[test]
 fn announced_members_are_requested_from_each_announcer_with_backoff() {
     let mut replica = recover(2, Vec::new());
     let out = &mut Out::default();
