@@ -29,7 +29,7 @@ const PURGE_DELAY_MS: c_int = 15;
 const TIGHT_BUDGET_BYTES: usize = 512 << 20;
 
 /// The size of the part of the heap that gets no huge pages, unless the budget is tight. A busy node with little
-/// data fits into it, although the allocator spreads that node's buffers over many sparse blocks of 4 MiB.
+/// data fits into it.
 const SMALL_HEAP_BYTES: usize = 128 << 20;
 
 #[expect(unsafe_code, reason = "the allocator's crate does not wrap these functions")]
