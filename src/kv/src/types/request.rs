@@ -109,7 +109,7 @@ impl Op {
         match self {
             Self::Range(range) => usize::from(!range.range_end.is_empty()),
             Self::DeleteRange(delete) => usize::from(!delete.range_end.is_empty()),
-            Self::Txn(txn) => super::validate::scans(txn),
+            Self::Txn(txn) => txn.scans(),
             _ => 0,
         }
     }
@@ -359,6 +359,17 @@ impl TxnRequest {
             TxnOp::DeleteRange(delete) => delete.prev_kv,
             TxnOp::Txn(nested) => nested.may_return_much(),
         })
+    }
+
+    /// The number of comparisons and operations on key ranges, in all branches and nested transactions.
+    pub(super) fn scans(&self) -> usize {
+        let of_ops = self.success.iter().chain(&self.failure).map(|op| match op {
+            TxnOp::Range(range) => usize::from(!range.range_end.is_empty()),
+            TxnOp::DeleteRange(delete) => usize::from(!delete.range_end.is_empty()),
+            TxnOp::Put(_) => 0,
+            TxnOp::Txn(nested) => nested.scans(),
+        });
+        self.compare.iter().filter(|compare| !compare.range_end.is_empty()).count() + of_ops.sum::<usize>()
     }
 
     /// Whether a branch contains a put, including the branches of nested transactions.

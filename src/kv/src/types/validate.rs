@@ -50,7 +50,7 @@ fn check_within(op: &Op, ops: usize, depth: usize, max_scans: usize) -> Result<(
         Op::DeleteRange(delete) => check_key(&delete.key),
         Op::Txn(txn) => {
             check_txn(txn, ops, depth)?;
-            if scans(txn) > max_scans {
+            if txn.scans() > max_scans {
                 return Err(KvError::TooManyOps);
             }
             check_overlaps(&txn.success)?;
@@ -98,17 +98,6 @@ fn check_txn(txn: &TxnRequest, ops: usize, depth: usize) -> Result<(), KvError> 
         TxnOp::DeleteRange(delete) => check_key(&delete.key),
         TxnOp::Txn(nested) => check_txn(nested, ops - count, depth - 1),
     })
-}
-
-/// The number of comparisons and operations on key ranges in a transaction, in all of its branches.
-pub(super) fn scans(txn: &TxnRequest) -> usize {
-    let of_ops = txn.success.iter().chain(&txn.failure).map(|op| match op {
-        TxnOp::Range(range) => usize::from(!range.range_end.is_empty()),
-        TxnOp::DeleteRange(delete) => usize::from(!delete.range_end.is_empty()),
-        TxnOp::Put(_) => 0,
-        TxnOp::Txn(nested) => scans(nested),
-    });
-    txn.compare.iter().filter(|compare| !compare.range_end.is_empty()).count() + of_ops.sum::<usize>()
 }
 
 /// The keys that a list of operations may write.
