@@ -230,6 +230,26 @@ async fn an_older_copy_of_the_operators_directory_reuses_no_id_and_can_change_th
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn giving_up_a_replacement_that_never_started_costs_no_member() {
+    for protocol in [Protocol::Raft, Protocol::Pbft] {
+        let mut site = Site::new(protocol, 4);
+        let mut nodes = Vec::new();
+        for id in 1..=4 {
+            nodes.push(site.join::<Sum>(id).await.unwrap());
+        }
+        let absent = site.cluster.invite(&site.addresses[4]).await.unwrap();
+        site.cluster.set_timeout(Duration::from_secs(1));
+        while !site.cluster.members().await.is_ok_and(|members| members.len() == 5) {
+            assert!(matches!(site.cluster.change_members(&[absent], &[3]).await, Err(Error::Incomplete(_))));
+        }
+        site.cluster.set_timeout(TIMEOUT);
+        site.cluster.change_members(&[], &[absent]).await.unwrap();
+        let members = site.cluster.members().await.unwrap();
+        assert_eq!(members.iter().map(|member| member.id).collect::<Vec<_>>(), [1, 2, 3, 4]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn pbft_grows_to_a_higher_tolerance_while_a_member_is_down() {
     let mut site = Site::new(Protocol::Pbft, 6);
     let mut nodes = Vec::new();

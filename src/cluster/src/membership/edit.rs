@@ -59,6 +59,7 @@ impl MemberEdit {
                 for id in ids.iter().filter(|id| !leftovers.contains(id)) {
                     desired.remove(*id)?;
                 }
+                desired.keep_unreplaced(now, &ids.iter().copied().collect());
             }
             Self::Replace { old, new } => {
                 let votes = desired.remove(*old)?;

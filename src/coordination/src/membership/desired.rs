@@ -70,6 +70,21 @@ impl DesiredMembers {
         removed.ok_or_else(|| InvalidEdit::IsNoMember(id, self.members.keys().copied().collect()))
     }
 
+    /// Keeps the voters that are leaving, if these desired members give up all nodes that were to replace those voters.
+    ///
+    /// Otherwise, giving up a node that never started would cost a healthy voter. The nodes in `unwanted` leave anyway.
+    pub fn keep_unreplaced(&mut self, now: &ConfigurationReport, unwanted: &BTreeSet<NodeId>) {
+        let with_role = |role| now.members.iter().filter(move |member| member.member_role == role);
+        let is_established =
+            |id: &NodeId| now.get(*id).is_some_and(|it| it.member_role != MemberRole::Joining);
+        if with_role(MemberRole::Joining).count() == 0 || !self.voters().iter().all(is_established) {
+            return;
+        }
+        for member in with_role(MemberRole::Leaving).filter(|member| !unwanted.contains(&member.id)) {
+            self.members.insert(member.id, (Some(member.address.clone()), true));
+        }
+    }
+
     /// Sets the number of voters to `nodes`, by adding voters or removing those with the highest ids.
     pub fn scale(&mut self, nodes: usize, now: &ConfigurationReport) -> Result<(), InvalidEdit> {
         while self.voters().len() < nodes {
@@ -158,6 +173,23 @@ pub(super) mod tests {
             NodeId(5),
             "which should vote now"
         );
+    }
+
+    #[test]
+    fn a_leaving_voter_stays_only_if_nobody_replaces_it_and_nobody_names_it() {
+        let now = members(7, &[(1, MemberRole::Voter), (2, MemberRole::Leaving), (3, MemberRole::Joining)]);
+        let voters_after = |add: &[u64], remove: &[u64]| {
+            let unwanted: BTreeSet<NodeId> = remove.iter().copied().map(NodeId).collect();
+            let mut desired = DesiredMembers::from(&now);
+            desired.members.retain(|id, _| !unwanted.contains(id));
+            desired.members.extend(add.iter().map(|id| (NodeId(*id), (None, true))));
+            desired.keep_unreplaced(&now, &unwanted);
+            desired.voters().iter().map(|id| id.0).collect::<Vec<_>>()
+        };
+        assert_eq!(voters_after(&[], &[3]), [1, 2]);
+        assert_eq!(voters_after(&[], &[]), [1, 3]);
+        assert_eq!(voters_after(&[4], &[3]), [1, 4]);
+        assert_eq!(voters_after(&[], &[2, 3]), [1]);
     }
 
     #[test]

@@ -45,7 +45,8 @@ impl Cluster {
     /// call.
     ///
     /// The new nodes must be running. They vote only once they have caught up, so the cluster serves throughout. Returns
-    /// when the change is complete. Removing a node that is only invited bars it for good.
+    /// when the change is complete. Removing a node that is only invited bars it for good. If that node was to replace a
+    /// member, the member stays.
     ///
     /// On PBFT, the cluster must go on tolerating as many faults as when it was created, because its clients rely on that.
     pub async fn change_members(&mut self, add: &[u64], remove: &[u64]) -> Result<(), Error> {
@@ -177,6 +178,7 @@ impl Cluster {
             let address = now.get(*id).is_none().then(|| listed[id].address.clone());
             desired.members.insert(*id, (address, true));
         }
+        desired.keep_unreplaced(&report, &edit.remove);
         if let Some(id) = desired.reused_id(&report) {
             return Err(Error::Invalid(format!(
                 "node {id} was removed: get a new id from `Cluster::invite`"
