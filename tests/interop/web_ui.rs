@@ -248,11 +248,9 @@ async fn the_lie_about_a_put_from_the_command_line_is_told_in_few_steps() {
     lab.wait_until("converged");
     assert_eq!(lab.get("colour"), "green");
     let browser = Browser::open(&page_of(&lab)).await;
-    let summary = browser.sees("#summary", "1 lies: ").await;
-    assert!(
-        summary.contains("“put colour=green” to node") && summary.contains("“nothing” to node"),
-        "{summary}"
-    );
+    // The page names a digest until a node's log has shown what the digest stands for.
+    let summary = browser.sees("#summary", "“put colour=green” to node").await;
+    assert!(summary.contains("1 lies: ") && summary.contains("“nothing” to node"), "{summary}");
     let story = browser.sees("#story", "is convicted").await;
     assert!(browser.count("#story li").await <= 8 && !story.contains("probe"), "{story}");
     let listed = lab.run(&["evidence", "list", "--output", "json"]).ok().json();

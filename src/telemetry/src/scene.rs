@@ -125,6 +125,8 @@ pub struct SceneNode {
 pub struct LogView {
     /// The last slots, in ascending order.
     pub slots: Vec<SlotView>,
+    /// Other contents that were proposed for the last slots.
+    pub alternatives: Vec<SlotView>,
     /// The timer's name, the milliseconds until it expires, and the longest time that it is set to.
     pub timer: Option<(String, u64, u64)>,
     /// On a leader, the next index for each peer.
@@ -186,6 +188,7 @@ impl LogView {
         };
         Self {
             slots: inspection.slots.into_iter().map(slot).collect(),
+            alternatives: inspection.alternatives.into_iter().map(slot).collect(),
             timer: inspection.timer.map(timer),
             next: inspection.next.into_iter().map(|(id, index)| (id, index.0)).collect(),
             voted_for: inspection.voted_for,

@@ -13,6 +13,8 @@ use crate::types::{Digest, Epoch, Index, NodeId};
 pub struct Inspection {
     /// The last slots, committed or not, in ascending order; at most [`Self::SLOTS`].
     pub slots: Vec<InspectedSlot>,
+    /// Other contents that were proposed for the last slots. They tell what the digests in earlier messages stand for.
+    pub alternatives: Vec<InspectedSlot>,
     /// The timer that makes the replica suspect its leader, if that timer is running.
     pub timer: Option<InspectedTimer>,
     /// On a leader, the next index that it sends to each peer.

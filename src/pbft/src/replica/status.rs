@@ -72,6 +72,8 @@ impl Replica {
         // A fetched state has skipped these slots. Their proposals may not be what was decided.
         let executed = self.ordering.executed();
         let current = slots.filter(|(sequence, slot)| **sequence > executed || slot.decided.is_some());
+        let last = current.clone().take(Inspection::SLOTS);
+        let alternatives = last.flat_map(|(sequence, slot)| slot.inspect_alternatives(*sequence)).collect();
         let newest = current.filter_map(|(sequence, slot)| slot.inspect(*sequence));
         let mut slots: Vec<_> = newest.take(Inspection::SLOTS).collect();
         slots.reverse();
@@ -82,7 +84,7 @@ impl Replica {
             let left = due.since(now);
             InspectedTimer { name, left, of: of.max(left) }
         });
-        Inspection { slots, timer, ..Inspection::default() }
+        Inspection { slots, alternatives, timer, ..Inspection::default() }
     }
 
     /// Returns the current primary; `None` during an unplanned view change, or while this replica hears no quorum.

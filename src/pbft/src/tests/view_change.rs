@@ -423,3 +423,22 @@ fn an_adversary_cannot_fill_the_memory_with_proposals_for_later_views() {
     let kept: usize = cluster.replica(2).slots().values().map(Slot::batches_kept).sum();
     assert!(kept <= 2, "{kept} batches are kept");
 }
+
+#[test]
+fn an_inspection_still_describes_a_batch_that_a_later_view_has_replaced() {
+    let mut cluster = Cluster::new(4);
+    let lost = cluster.sign(1, "a");
+    cluster.isolate(1);
+    cluster.send(1, &lost);
+    let other = cluster.sign(2, "b");
+    (2..=4).for_each(|id| cluster.send(id, &other));
+    cluster.wait_until("the others to fill the slot", |cluster| cluster.applied(2) == 1);
+    cluster.heal();
+    cluster.wait_until("the old primary to catch up", |cluster| cluster.applied(1) >= 1);
+
+    let inspection = cluster.replica(1).inspection(cluster.now);
+    assert_eq!(inspection.slots[0].commands, Some(("b".into(), 1)));
+    let [replaced] = &inspection.alternatives[..] else { panic!("{inspection:?}") };
+    assert_eq!(replaced.commands, Some(("a".into(), 1)));
+    assert_eq!(replaced.digest, Some(Batch(vec![lost]).digest()));
+}

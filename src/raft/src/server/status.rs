@@ -62,6 +62,7 @@ impl Raft {
         let of = options.election_timeout_max();
         Inspection {
             slots: (before + 1..=last).map(Index).map(slot).collect(),
+            alternatives: Vec::new(),
             timer: (!self.server.is_leader()).then_some(InspectedTimer { name: "election timer", left, of }),
             next: self.progress().map(|(id, .., next)| (id, next)).collect(),
             voted_for: election.voted_for,

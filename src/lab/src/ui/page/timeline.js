@@ -161,6 +161,7 @@ export class Timeline {
     for (const { id, state, status, attack, log } of nodes) {
       if (attack || id in convicted) this.liars.add(String(id));
       this.#learnContents(log?.slots ?? []);
+      this.#learnContents(log?.alternatives ?? []);
       const isDown = state === "stopped" || state === "failed";
       this.#confirmRole(String(id), isDown ? "down" : status?.role);
     }

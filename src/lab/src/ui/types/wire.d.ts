@@ -205,6 +205,7 @@ interface PeerStatus {
 /** `telemetry::scene::LogView`. */
 interface LogView {
   slots: SlotView[];
+  alternatives: SlotView[];
   timer: [name: string, left_ms: number, longest_ms: number] | null;
   next: Record<NodeId, number>;
   voted_for: NodeId | null;

@@ -201,7 +201,7 @@ impl Slot {
     /// The batch that is decided, or else accepted, with its votes; `None` if there is neither.
     pub(crate) fn inspect(&self, sequence: Sequence) -> Option<InspectedSlot> {
         let accepted = self.accepted.map(|accepted| accepted.pre_prepare.body);
-        let digest = self.decided.or(accepted.map(|body| body.digest))?;
+        let digest = self.current_digest()?;
         let accepted = accepted.filter(|body| body.digest == digest);
         let view = accepted.map(|body| body.view);
         let voters = |phase, view: Option<View>| -> BTreeSet<NodeId> {
@@ -216,20 +216,38 @@ impl Slot {
         // Only COMMITs of one view count together.
         let committers = self.commits.values().map(|commit| voters(Phase::Commit, Some(commit.body.view)));
         let committed_by = committers.max_by_key(BTreeSet::len).into_iter().flatten().collect();
+        Some(InspectedSlot {
+            epoch: view.map(Into::into),
+            votes: vec![("PREPARE", prepared_by), ("COMMIT", committed_by)],
+            ..self.inspect_batch(sequence, digest)
+        })
+    }
+
+    /// The batches that this slot holds besides the one that [`Self::inspect`] shows.
+    pub(crate) fn inspect_alternatives(&self, sequence: Sequence) -> impl Iterator<Item = InspectedSlot> {
+        let shown = self.current_digest();
+        let others = self.batches.iter().filter(move |(digest, _)| Some(**digest) != shown);
+        others.map(move |(digest, _)| self.inspect_batch(sequence, *digest))
+    }
+
+    /// The digest of the batch that is decided, or else accepted.
+    fn current_digest(&self) -> Option<Digest> {
+        self.decided.or(self.accepted.map(|accepted| accepted.pre_prepare.body.digest))
+    }
+
+    fn inspect_batch(&self, sequence: Sequence, digest: Digest) -> InspectedSlot {
         let batch = self.batch(&digest);
         let first = |batch: &Batch| {
             let (_, command) = batch.0.iter().find_map(|request| request.body.commands.first())?;
             Some((command.clone(), batch.commands()))
         };
-        Some(InspectedSlot {
+        InspectedSlot {
             index: Index(sequence.0),
-            epoch: view.map(Into::into),
             commands: batch.and_then(first),
             what: if batch.is_some() { "null request" } else { "" },
             digest: Some(digest),
-            votes: vec![("PREPARE", prepared_by), ("COMMIT", committed_by)],
-            is_unsynced: false,
-        })
+            ..InspectedSlot::default()
+        }
     }
 
     pub(crate) fn batch(&self, digest: &Digest) -> Option<&Batch> {
