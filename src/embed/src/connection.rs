@@ -99,16 +99,29 @@ pub(crate) struct AnyNode {
 struct KnownNodes {
     /// The index of the configuration that lists the nodes.
     index: u64,
-    clients: Vec<NodeClient>,
+    nodes: Vec<KnownNode>,
     /// Selects the node to call. It begins at random, and grows with each failure.
     failures: usize,
 }
 
+#[derive(Clone, Debug)]
+struct KnownNode {
+    address: String,
+    client: NodeClient,
+}
+
+impl KnownNode {
+    /// Returns `None` if the address is invalid.
+    fn new(address: &str, tls: &ClientTls) -> Option<Self> {
+        Some(Self { address: address.to_owned(), client: node_client(address, tls)? })
+    }
+}
+
 impl AnyNode {
     fn new(cluster: &Description, tls: ClientTls, saved: SavedMembers) -> Self {
-        let clients = cluster.members.values().filter_map(|node| node_client(&node.address, &tls)).collect();
+        let nodes = cluster.members.values().filter_map(|node| KnownNode::new(&node.address, &tls)).collect();
         let known =
-            KnownNodes { index: cluster.checkpoint.index, clients, failures: rand::random::<u16>().into() };
+            KnownNodes { index: cluster.checkpoint.index, nodes, failures: rand::random::<u16>().into() };
         Self { tls, saved, known: Mutex::new(known) }
     }
 
@@ -138,14 +151,14 @@ impl AnyNode {
     }
 
     async fn attempt(&self, command: Bytes, failures: usize) -> Result<Bytes, CallError> {
-        let (client, configuration_index) = {
+        let (node, configuration_index) = {
             let known = self.known();
-            let position = failures.checked_rem(known.clients.len());
-            (position.map(|position| known.clients[position].clone()), known.index)
+            let position = failures.checked_rem(known.nodes.len());
+            (position.map(|position| known.nodes[position].clone()), known.index)
         };
-        let mut client = client.ok_or_else(|| CallError::NotExecuted("no member is known".to_owned()))?;
-        let response = client.execute(pb::ExecuteRequest { command, configuration_index }).await;
-        let response = response.map_err(|status| error_of(&status))?.into_inner();
+        let mut node = node.ok_or_else(|| CallError::NotExecuted("no member is known".to_owned()))?;
+        let response = node.client.execute(pb::ExecuteRequest { command, configuration_index }).await;
+        let response = response.map_err(|status| error_of(&node.address, &status))?.into_inner();
         if let Some(Ok(members)) = response.configuration.map(Configuration::from_bytes) {
             self.follow(&members);
         }
@@ -163,7 +176,7 @@ impl AnyNode {
             return;
         }
         let voters = members.members().filter(|(_, member)| member.votes());
-        known.clients = voters.filter_map(|(_, member)| node_client(&member.address, &self.tls)).collect();
+        known.nodes = voters.filter_map(|(_, member)| KnownNode::new(&member.address, &self.tls)).collect();
         known.index = members.index.0;
         drop(known);
         self.saved.save(TrustedCheckpoint { index: members.index, ..TrustedCheckpoint::default() });
@@ -171,15 +184,15 @@ impl AnyNode {
     }
 }
 
-/// Classifies a failed call by whether the node can have proposed its command.
-fn error_of(status: &Status) -> CallError {
+/// Classifies a failed call by whether the node at `address` can have proposed its command.
+fn error_of(address: &str, status: &Status) -> CallError {
     let mut causes = std::iter::successors(status.source(), |cause| (*cause).source());
     let why = causes.clone().last().map_or_else(|| status.message().to_owned(), ToString::to_string);
     let is_refused = matches!(status.code(), Code::PermissionDenied | Code::InvalidArgument);
     if is_refused || causes.any(<dyn std::error::Error>::is::<tonic::ConnectError>) {
-        CallError::NotExecuted(why)
+        CallError::NotExecuted(format!("the call to {address} failed: {why}"))
     } else {
-        CallError::OutcomeUnknown(format!("the call to a node broke off: {why}"))
+        CallError::OutcomeUnknown(format!("the call to {address} broke off: {why}"))
     }
 }
 

@@ -69,10 +69,10 @@ pub enum Error {
         /// What is wrong with it.
         why: String,
     },
-    /// The directory belongs to no member.
+    /// The directory is missing, or belongs to no member.
     #[error(
-        "{0} belongs to no member. Start a new member with `Node::join`. A member that has lost its directory cannot \
-         come back: replace it with `Cluster::invite` and `Cluster::change_members`"
+        "{0} is missing or belongs to no member: check the path. Start a new member with `Node::join`. A member that \
+         has lost its directory cannot come back: replace it with `Cluster::invite` and `Cluster::change_members`"
     )]
     NotJoined(PathBuf),
     /// The node cannot start, or has stopped.

@@ -14,8 +14,10 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use consensusctl_core::machine::RestoreError;
 use consensusctl_core::transport::Subject;
 use consensusctl_core::{DataId, NodeId};
+use consensusctl_engine::OpenError;
 use consensusctl_net::tls::{ClientPolicy, Credentials};
 use consensusctl_node::{
     self as node, DEFAULT_REQUEST_TIMEOUT, Handle, NodeConfig, NodeFailure, new_data_id,
@@ -211,6 +213,16 @@ async fn quarantine(handle: Handle<Replicated>) -> String {
     }
 }
 
+/// Whether a node cannot start because its log or its snapshot is from a newer program.
+fn needs_newer_program(error: &node::StartError) -> bool {
+    let node::StartError::Open(error) = error else { return false };
+    match error {
+        OpenError::Undecodable(_) => true,
+        OpenError::Snapshot { source: RestoreError::OtherFormat { found, expected }, .. } => found > expected,
+        _ => false,
+    }
+}
+
 /// Creates the empty state machine of a cluster that began with the given version.
 type NewMachine = fn(u32) -> Result<Replicated, Error>;
 
@@ -328,6 +340,14 @@ impl Starter {
         if self.dir.join(MEMBER).exists() && !consensusctl_wal::holds_data(&consensusctl_wal::RealDisk, &data)
         {
             return Error::file(&data, "the member has lost its data, and must be replaced by a new member");
+        }
+        if needs_newer_program(error) {
+            let version = self.empty.newest_version();
+            let why = format!(
+                "a newer program has written to it, and this program has version {version} of the state machine: \
+                 start this node with the version that the cluster runs"
+            );
+            return Error::file(&data, why);
         }
         Error::Node(error.to_string())
     }

@@ -176,6 +176,35 @@ async fn programs_of_two_versions_agree_on_pbft() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_old_program_names_its_version_when_it_finds_a_migrated_snapshot() {
+    let mut site = Site::new(Protocol::Raft, 1);
+    let node = site.join::<ScaledSum>(1).await.unwrap();
+    site.cluster.upgrade(2).await.unwrap();
+    let write_until_snapshot = async {
+        while !has_snapshot(&site.dir(1)) {
+            node.execute(&ScaledAdd { amount: 1, factor: None }).await.unwrap();
+        }
+    };
+    timeout(TIMEOUT, write_until_snapshot).await.unwrap();
+    node.stop().await;
+
+    let error = site.open::<Sum>(1).await.err().unwrap();
+    assert!(error.to_string().contains("has version 1 of the state machine"), "{error}");
+    site.open::<ScaledSum>(1).await.unwrap().ready().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_names_the_node_that_it_cannot_reach() {
+    let mut site = Site::new(Protocol::Raft, 1);
+    let node = site.join::<Sum>(1).await.unwrap();
+    let file = site.cluster.add_client().await.unwrap();
+    node.stop().await;
+
+    let error = Client::<Sum>::open(file).unwrap().execute(&Add { amount: 1 }).await.unwrap_err();
+    assert!(matches!(&error, CallError::NotExecuted(why) if why.contains(&site.addresses[0])), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_client_cannot_upgrade_and_gets_only_replies_of_limited_size() {
     for (protocol, size) in [(Protocol::Raft, 1), (Protocol::Pbft, 4)] {
         let mut site = Site::new(protocol, size);
@@ -239,9 +268,11 @@ async fn giving_up_a_replacement_that_never_started_costs_no_member() {
         }
         let absent = site.cluster.invite(&site.addresses[4]).await.unwrap();
         site.cluster.set_timeout(Duration::from_secs(1));
-        while !site.cluster.members().await.is_ok_and(|members| members.len() == 5) {
-            assert!(matches!(site.cluster.change_members(&[absent], &[3]).await, Err(Error::Incomplete(_))));
-        }
+        let waits_for_absent = |error: Error| error.to_string().ends_with(&format!("be removed: {absent}"));
+        let begin = async {
+            while !waits_for_absent(site.cluster.change_members(&[absent], &[3]).await.unwrap_err()) {}
+        };
+        timeout(TIMEOUT, begin).await.unwrap();
         site.cluster.set_timeout(TIMEOUT);
         site.cluster.change_members(&[], &[absent]).await.unwrap();
         let members = site.cluster.members().await.unwrap();

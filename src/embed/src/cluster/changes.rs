@@ -125,6 +125,7 @@ impl Cluster {
         next_step: impl Fn(&mut Self, &Survey) -> Result<Step, Error>,
     ) -> Result<(), Error> {
         let began = Instant::now();
+        let mut last_reason = String::new();
         loop {
             let survey = Survey::take(&self.file.identity).await?;
             if let Ok(now) = survey.members(&self.file.identity) {
@@ -142,6 +143,10 @@ impl Cluster {
             };
             if began.elapsed() >= self.timeout {
                 return Err(Error::Incomplete(why));
+            }
+            if why != last_reason {
+                tracing::info!("the change waits: {why}");
+                last_reason = why;
             }
             sleep(POLL_INTERVAL).await;
         }

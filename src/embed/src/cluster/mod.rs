@@ -143,6 +143,8 @@ impl Cluster {
     }
 
     /// Sets how long a change may take before it ends with [`Error::Incomplete`]. The default is a minute.
+    ///
+    /// Meanwhile, a change logs what it waits for, with `tracing` at the level `info`.
     pub fn set_timeout(&mut self, timeout: Duration) {
         self.timeout = timeout;
     }
