@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use consensusctl_cluster::config::ClusterConfig;
 
-use crate::support::{Lab, Mode, Node, eventually};
+use crate::support::{Lab, Mode, Node, Running, eventually, http};
 
 /// A cluster of `node` processes without a supervisor.
 struct Hosts {
@@ -227,4 +227,37 @@ fn doctor_examines_the_node_of_its_host_without_the_operators_key() {
     assert_eq!(kinds(&hosts.lab), ["node-down"]);
     std::fs::write(hosts.data(1).join("identity"), "damaged").unwrap();
     assert_eq!(kinds(&hosts.lab), ["storage"]);
+}
+
+#[test]
+fn giving_up_a_replacement_removes_only_the_named_members() {
+    let hosts = Hosts::start(3, &[]);
+    let config = hosts.config();
+    let run = |args: &[&str]| hosts.lab.run(&[args, &["--config", &config]].concat());
+    let members = || run(&["member", "list"]).stdout;
+    let begin_replacement = |new: &str| {
+        let absent = format!("{new}=127.0.0.1:{new}");
+        let command = hosts.lab.command(&["member", "replace", "1", &absent, "--config", &config]).spawn();
+        let _interrupted = Running(command.unwrap());
+        eventually("node 1 is leaving", || members().contains("leaving").then_some(()));
+    };
+    let settled_members = || {
+        let list = eventually("the change is complete", || {
+            Some(members()).filter(|list| list.contains("voter") && !list.contains("leaving"))
+        });
+        let rows = list.lines().filter(|line| line.contains("127.0.0.1"));
+        rows.filter_map(|row| row.split_whitespace().next()).map(str::to_owned).collect::<Vec<_>>()
+    };
+    run(&["wait", "--until", "healthy", "--timeout", "60s"]).ok();
+
+    begin_replacement("4");
+    eventually("etcd's API removes node 4", || {
+        http(&hosts.address(2), "POST /v3/cluster/member/remove", &[], r#"{"ID": 4}"#);
+        Some(members()).filter(|list| list.contains("voter") && !list.contains("joining"))
+    });
+    assert_eq!(settled_members(), ["1", "2", "3"]);
+
+    begin_replacement("5");
+    run(&["member", "remove", "1", "5"]).ok();
+    assert_eq!(settled_members(), ["2", "3"]);
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use consensusctl_coordination::DesiredMembers;
-use consensusctl_core::NodeId;
+use consensusctl_core::{MemberRole, NodeId};
 use consensusctl_telemetry::ConfigurationReport;
 use serde::{Deserialize, Serialize};
 
@@ -56,7 +56,9 @@ impl MemberEdit {
             }
             Self::Remove { ids } => {
                 desired.removed.extend(ids);
-                for id in ids.iter().filter(|id| !leftovers.contains(id)) {
+                let is_leaving =
+                    |id| now.get(id).is_some_and(|member| member.member_role == MemberRole::Leaving);
+                for id in ids.iter().filter(|id| !leftovers.contains(id) && !is_leaving(**id)) {
                     desired.remove(*id)?;
                 }
                 desired.keep_unreplaced(now, &ids.iter().copied().collect());

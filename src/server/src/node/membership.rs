@@ -7,6 +7,7 @@ use std::time::Duration;
 use consensusctl_client::MemberRequest;
 use consensusctl_client::proto::pb::etcdserverpb as pb;
 use consensusctl_client::proto::pb::etcdserverpb::cluster_client::ClusterClient;
+use consensusctl_coordination::DesiredMembers;
 use consensusctl_core::text::one_line;
 use consensusctl_core::{
     Configuration, DesiredMember, Goal, InvalidMembershipRequest, Member, MembershipRequest, NodeId,
@@ -14,7 +15,7 @@ use consensusctl_core::{
 use consensusctl_net::tls::{self, Credentials};
 use consensusctl_net::transport::is_valid_address;
 use consensusctl_node::MembershipRequestError;
-use consensusctl_telemetry::{Advertised, LinkReport};
+use consensusctl_telemetry::{Advertised, ConfigurationReport, LinkReport};
 use tokio::time::{sleep, timeout};
 use tonic::transport::Endpoint;
 use tonic::{Code, Status};
@@ -125,7 +126,7 @@ impl<'a> View<'a> {
                 if self.find(id)?.votes() {
                     self.check_voters_can_change()?;
                 }
-                Ok((id, MembershipRequest { remove: vec![id], ..MembershipRequest::default() }))
+                Ok((id, self.removal(id)))
             }
             MemberRequest::Update(member) => {
                 let id = NodeId(member.id);
@@ -143,6 +144,15 @@ impl<'a> View<'a> {
                 Ok(set(id, None, true))
             }
         }
+    }
+
+    /// The request that removes the member `id`. If `id` was to replace a voter, that voter stays.
+    fn removal(&self, id: NodeId) -> MembershipRequest {
+        let now = ConfigurationReport::from(&*self.configuration);
+        let mut desired = DesiredMembers::from(&now);
+        desired.members.remove(&id);
+        desired.keep_unreplaced(&now, &[id].into());
+        desired.change(&now, None)
     }
 
     /// A member that is not leaving.
