@@ -23,7 +23,7 @@ use tonic::Status;
 use tonic::metadata::MetadataMap;
 
 use super::stream_task::run_apart;
-use crate::admission::connection_slots::HeldMemory;
+use crate::admission::connection_slots::{ConnectionSlots, HeldMemory};
 use crate::api::errors::{ExecuteResult, malformed, mismatch, store_error, store_error_of};
 use crate::service::SharedService;
 use crate::service::caller::Caller;
@@ -31,8 +31,22 @@ use crate::service::caller::Caller;
 /// The largest message that gRPC libraries and etcd accept, in bytes.
 const MAX_RESPONSE_BYTES: usize = i32::MAX as usize;
 
+/// How many of the largest pages fit into the memory for calls.
+const PAGES_IN_CALL_MEMORY: usize = 16;
+
+/// The size up to which a page is accepted however little memory there is, in bytes: twice the size of a usual page.
+const ALWAYS_ALLOWED_PAGE_BYTES: usize = 4 << 20;
+
 fn is_too_large(status: &Status) -> bool {
     matches!(store_error_of(status), Some(KvError::ResultTooLarge | KvError::SlotResultsTooLarge))
+}
+
+/// Whether a page of several keys takes too much of the memory for calls. That happens where large values follow small
+/// ones, because the size of a page is guessed from the previous page.
+fn is_oversized(page: &RangeResponse) -> bool {
+    let share = ConnectionSlots::of_this_process().limit() / PAGES_IN_CALL_MEMORY;
+    let bytes: usize = page.kvs.iter().map(KeyValue::bytes).sum();
+    page.kvs.len() > 1 && bytes > share.max(ALWAYS_ALLOWED_PAGE_BYTES)
 }
 
 /// Whether a read that has failed with `status` is to be read in pages.
@@ -76,6 +90,9 @@ impl LargeRead {
             let op = Op::Range(request.clone());
             match self.service.query(&self.caller, op, 0, self.paging.is_local(), &self.metadata).await {
                 Ok((kv::Response::Range(page), header)) => {
+                    if is_oversized(&page) && self.paging.pages.shrink() {
+                        continue;
+                    }
                     self.header.get_or_insert(header);
                     self.paging.on_page(page);
                     return Ok(true);

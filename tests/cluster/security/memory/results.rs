@@ -111,3 +111,25 @@ fn streams_of_ranges_that_nobody_reads_hold_up_no_other_read() {
         reader.range(pb::RangeRequest { serializable: true, ..range }).await.unwrap();
     });
 }
+
+#[test]
+fn a_read_in_pages_fits_into_little_memory_if_large_values_follow_small_ones() {
+    const SMALL_VALUES: usize = 100;
+    const LARGE_VALUES: usize = 50;
+
+    let lab = one_node("raft", 32);
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let client = KvClient::connect(format!("http://{}", lab.address(1))).await.unwrap();
+        let mut client = client.max_decoding_message_size(usize::MAX);
+        client.txn(txn((0..SMALL_VALUES).map(|key| put(format!("a{key}"))))).await.unwrap();
+        for key in 0..LARGE_VALUES {
+            let value = vec![7; 1_000_000].into();
+            client
+                .put(pb::PutRequest { key: format!("b{key}").into(), value, ..Default::default() })
+                .await
+                .unwrap();
+        }
+        let all = pb::RangeRequest { key: "a".into(), range_end: "c".into(), ..Default::default() };
+        assert_eq!(client.range(all).await.unwrap().into_inner().kvs.len(), SMALL_VALUES + LARGE_VALUES);
+    });
+}
