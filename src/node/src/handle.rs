@@ -174,8 +174,8 @@ impl<M: StateMachine> Handle<M> {
     /// Use this to enforce a concurrency limit. A request may continue after its future is dropped, so a permit that
     /// the future held would be released too early.
     #[must_use]
-    pub fn holding(&self, permit: impl std::fmt::Debug + Send + Sync + 'static) -> Self {
-        Self { shared: Arc::clone(&self.shared), held: Some(Arc::new(permit)) }
+    pub fn holding(&self, permit: Arc<dyn std::fmt::Debug + Send + Sync>) -> Self {
+        Self { shared: Arc::clone(&self.shared), held: Some(permit) }
     }
 
     /// Proposes a command, and waits until this node has executed it. Under BFT, f + 1 matching replies also suffice.

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use consensusctl_kv::{Command, Op, PutRequest, RangeRequest, TxnOp, TxnRequest};
+use consensusctl_kv::{
+    Command, DeleteRangeRequest, LeaseOp, Op, PutRequest, RangeRequest, TxnOp, TxnRequest,
+};
 use consensusctl_node::NodeConfig;
 use consensusctl_raft::Raft;
 use futures_util::FutureExt as _;
@@ -71,7 +73,7 @@ async fn a_cancelled_call_keeps_its_permit_until_its_request_ends() {
     node.replica.pause();
     let command =
         Command { session: None, op: Op::Put(PutRequest { key: "a".into(), ..PutRequest::default() }) };
-    let ticket = RequestTicket { permit: Some(admit().await), ..RequestTicket::default() };
+    let ticket = RequestTicket { permit: Some(admit().await.into()), ..RequestTicket::default() };
     assert!(upstream.execute(command, ticket).now_or_never().is_none());
     assert!(admit().now_or_never().is_none());
     node.replica.resume();
@@ -79,16 +81,35 @@ async fn a_cancelled_call_keeps_its_permit_until_its_request_ends() {
 }
 
 #[tokio::test]
-async fn transactions_with_many_scans_wait_for_each_other_but_others_do_not_wait_for_them() {
-    let queues = Queues::new(100);
-    let flow = Flow::default();
-    let admit = |scans, bytes, answered_by| {
-        let range = RangeRequest { key: "a".into(), range_end: "z".into(), ..RangeRequest::default() };
-        let op = Op::Txn(TxnRequest { success: vec![TxnOp::Range(range); scans], ..TxnRequest::default() });
-        queues.admit(&flow, &op, bytes, answered_by).now_or_never()
-    };
-    let admitted: Vec<_> = std::iter::from_fn(|| admit(128, 0, AnsweredBy::Cluster)).collect();
-    assert_eq!(admitted.len(), 3);
-    assert!(admit(1, 1 << 20, AnsweredBy::Cluster).is_some(), "a large request with one scan");
-    assert!(admit(128, 0, AnsweredBy::OwnState).is_some(), "a serializable read");
+async fn expensive_requests_wait_for_each_other_but_others_do_not_wait_for_them() {
+    let put = PutRequest { key: "k".into(), ..PutRequest::default() };
+    let get = RangeRequest { key: "k".into(), ..RangeRequest::default() };
+    let scan = RangeRequest { range_end: "l".into(), ..get.clone() };
+    let keep = PutRequest { ignore_value: true, ..put.clone() };
+    let delete = DeleteRangeRequest { key: "a".into(), range_end: "b".into(), prev_kv: false };
+    let txn = |failure| TxnRequest { failure, ..TxnRequest::default() };
+    let nested = |ops| Op::Txn(txn(vec![TxnOp::Txn(txn(ops))]));
+    let cheap = nested(vec![TxnOp::Put(put.clone()), TxnOp::Range(get.clone())]);
+
+    let cases = [
+        (Op::Range(scan.clone()), 64),
+        (Op::Put(keep.clone()), 128),
+        (Op::DeleteRange(delete.clone()), 16),
+        (Op::Lease(LeaseOp::List), 64),
+        (Op::Lease(LeaseOp::KeepAlive(vec![1; 1024])), 4),
+        (nested(vec![TxnOp::Put(put.clone()); 128]), 32),
+        (nested(vec![TxnOp::Put(keep); 128]), 1),
+        (nested(vec![TxnOp::Put(put), TxnOp::Range(scan.clone())]), 16),
+        (nested(vec![TxnOp::Range(scan); 128]), 1),
+        (nested(vec![TxnOp::DeleteRange(delete), TxnOp::Range(get)]), 2),
+    ];
+    for (op, at_a_time) in cases {
+        let queues = Queues::new(1000);
+        let flow = Flow::default();
+        let admit = |op, bytes, answered_by| queues.admit(&flow, op, bytes, answered_by).now_or_never();
+        let admitted: Vec<_> = std::iter::from_fn(|| admit(&op, 0, AnsweredBy::Cluster)).collect();
+        assert_eq!(admitted.len(), at_a_time, "{op:?}");
+        assert!(admit(&cheap, 1 << 20, AnsweredBy::Cluster).is_some(), "a large but cheap request");
+        assert!(admit(&op, 0, AnsweredBy::OwnState).is_some(), "a serializable read");
+    }
 }

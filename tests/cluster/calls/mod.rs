@@ -1,6 +1,7 @@
 //! Rules that hold for every call of a client. The list of calls comes from the proto descriptors.
 
 mod availability;
+mod bursts;
 mod cancellation;
 
 use base64::Engine as _;

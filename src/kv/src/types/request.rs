@@ -104,16 +104,6 @@ impl Op {
         }
     }
 
-    /// How many key ranges the operation may scan. Each of them may cover the whole store.
-    pub fn scans(&self) -> usize {
-        match self {
-            Self::Range(range) => usize::from(!range.range_end.is_empty()),
-            Self::DeleteRange(delete) => usize::from(!delete.range_end.is_empty()),
-            Self::Txn(txn) => txn.scans(),
-            _ => 0,
-        }
-    }
-
     /// The memory that the operation's lists take, in bytes. This can be thirty times the size of the operation's
     /// encoding.
     pub fn list_bytes(&self) -> usize {

@@ -11,6 +11,7 @@ use super::key_turns::KeyTurns;
 use super::logins::LoginThrottle;
 use super::result_queue::capacity_for_results;
 use super::streams::StreamLimits;
+use super::work::{MAX_READ_UNITS, MAX_WRITE_UNITS, expensive_work};
 use crate::api::flow::Flow;
 
 /// How many calls of clients are executed at the same time: enough to use the capacity of a cluster. A call that has
@@ -31,11 +32,6 @@ const UNIT_BYTES: usize = 8 << 10;
 
 /// The capacity of the fair queue for large requests, in units of `UNIT_BYTES` (4 MiB in total).
 const MAX_UNITS: usize = 512;
-
-/// How many scans of key ranges may be executed at the same time. The first scan of each request does not count.
-///
-/// A small transaction can scan the whole store hundreds of times, while all later requests wait.
-const MAX_EXTRA_SCANS: usize = 256;
 
 /// How many tasks may continue after their callers have given up. Each task may hold a large request.
 const MAX_DETACHED: usize = 64;
@@ -66,8 +62,10 @@ pub(crate) enum AnsweredBy {
 
 /// The queues for the requests of one [`AnsweredBy`].
 struct RequestQueues {
-    /// The queue in which transactions with several scans wait first. Each scan after the first is a unit.
-    scans: FairQueue,
+    /// The queue in which expensive writes wait first, with their [units of work](super::work).
+    expensive_writes: FairQueue,
+    /// The queue in which expensive reads wait first, with their units of work.
+    expensive_reads: FairQueue,
     /// The queue in which large requests wait next, in units of [`UNIT_BYTES`].
     large: FairQueue,
     /// The queue in which all requests wait last.
@@ -77,7 +75,8 @@ struct RequestQueues {
 impl RequestQueues {
     fn new(max_executing: usize) -> Self {
         Self {
-            scans: FairQueue::new(MAX_EXTRA_SCANS),
+            expensive_writes: FairQueue::new(MAX_WRITE_UNITS),
+            expensive_reads: FairQueue::new(MAX_READ_UNITS),
             large: FairQueue::new(MAX_UNITS),
             calls: FairQueue::new(max_executing),
         }
@@ -141,15 +140,15 @@ impl Queues {
             AnsweredBy::Cluster => &self.cluster_requests,
             AnsweredBy::OwnState => &self.local_requests,
         };
-        let extra_scans = op.scans().saturating_sub(1);
+        let work_queue = if op.is_read_only() { &queues.expensive_reads } else { &queues.expensive_writes };
+        let for_work = expensive_work(op).map(|units| (work_queue, units));
+        let for_size = (bytes >= UNIT_BYTES).then_some((&queues.large, bytes / UNIT_BYTES));
         let mut earlier = None;
-        for (queue, units) in [(&queues.scans, extra_scans), (&queues.large, bytes / UNIT_BYTES)] {
-            if units > 0 {
-                // In boxes, because space for the wait and its permit would make every call larger.
-                let mut permit = Box::new(Box::pin(queue.acquire_many(flow, units)).await);
-                permit.attached = earlier;
-                earlier = Some(permit);
-            }
+        for (queue, units) in for_work.into_iter().chain(for_size) {
+            // In boxes, because space for the wait and its permit would make every call larger.
+            let mut permit = Box::new(Box::pin(queue.acquire_many(flow, units)).await);
+            permit.attached = earlier;
+            earlier = Some(permit);
         }
         let mut permit = queues.calls.acquire(flow).await;
         permit.attached = earlier;

@@ -3,6 +3,8 @@
 //!
 //! Rare steps are in boxes, because space for them would make every request larger.
 
+use std::sync::Arc;
+
 use consensusctl_client::proto::Header;
 use consensusctl_coordination::Freshness;
 use consensusctl_kv::{
@@ -80,7 +82,7 @@ impl SharedService {
         let identity = self.identify(caller).await?;
         validate(op, &self.settings.limits()).map_err(store_error)?;
         let permit = match self.flow_of(caller, &identity) {
-            Some(flow) => Some(self.queues.admit(&flow, op, bytes, answered_by).await),
+            Some(flow) => Some(Arc::new(self.queues.admit(&flow, op, bytes, answered_by).await)),
             None => None,
         };
         Ok(RequestTicket { identity, bytes, permit })

@@ -70,7 +70,7 @@ pub(crate) struct RequestTicket {
     /// The size of the request.
     pub(crate) bytes: usize,
     /// The request's permit from the fair queue, which is kept for as long as the server works on the request.
-    pub(crate) permit: Option<Permit>,
+    pub(crate) permit: Option<Arc<Permit>>,
 }
 
 impl RequestTicket {

@@ -4,12 +4,14 @@
 //! callers without a login could saturate a PBFT cluster. The same read tells a node how far it has to catch up before
 //! its own state may decide who can do what.
 //!
+//! A successful read also shows that the store has worked off the commands before it: see [`PermitGuard`].
+//!
 //! # Invariants
 //!
 //! 1. A caller of [`ReadPoints::next`] gets the result of a read that began after its call.
 //! 2. One read is in progress at a time, and at most one begins in each [`READ_POINT_INTERVAL`].
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use consensusctl_client::proto::Header;
@@ -20,7 +22,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
-use crate::api::errors::{ExecuteResult, mismatch, stopped};
+use crate::admission::fair_queue::Permit;
+use crate::admission::work::expensive_work;
+use crate::api::errors::{ExecuteResult, mismatch, stopped, store_error_of};
 
 /// The minimum time between the starts of two linearizable reads by [`ReadPoints`].
 pub(super) const READ_POINT_INTERVAL: Duration = Duration::from_millis(10);
@@ -73,6 +77,36 @@ struct SharedReader {
     rounds: watch::Sender<Rounds>,
     /// The log index returned by the server's first successful linearizable read.
     first: OnceLock<Index>,
+    /// The permits of commands that the store may still have to execute, oldest first. Their queues limit their number.
+    unanswered: Mutex<Vec<Arc<Permit>>>,
+}
+
+/// Keeps the permit of an expensive command for as long as the command may occupy the store.
+///
+/// A command stays in the log although its caller gives up or its time runs out. If that freed the permit, expensive
+/// commands could enter the log faster than the store executes them. So without the store's answer, the permit is kept
+/// until a later linearizable read has succeeded.
+pub(super) struct PermitGuard<'a> {
+    reader: &'a SharedReader,
+    permit: Option<Arc<Permit>>,
+}
+
+impl PermitGuard<'_> {
+    /// Frees the permit at once if `answer` comes from the store.
+    pub(super) fn on_answer(mut self, answer: &ExecuteResult) {
+        if answer.as_ref().err().is_none_or(|status| store_error_of(status).is_some()) {
+            self.permit = None;
+        }
+    }
+}
+
+impl Drop for PermitGuard<'_> {
+    fn drop(&mut self) {
+        if let Some(permit) = self.permit.take() {
+            self.reader.unanswered().push(permit);
+            self.reader.wanted.notify_one();
+        }
+    }
 }
 
 struct Rounds {
@@ -99,7 +133,13 @@ impl ReadPoints {
             began: Instant::now(),
             arrived: None,
         });
-        let shared = Arc::new(SharedReader { source, wanted: Notify::new(), rounds, first: OnceLock::new() });
+        let shared = Arc::new(SharedReader {
+            source,
+            wanted: Notify::new(),
+            rounds,
+            first: OnceLock::new(),
+            unanswered: Mutex::default(),
+        });
         let mut task = JoinSet::new();
         task.spawn(Arc::clone(&shared).run());
         Self { shared, _task: task }
@@ -112,6 +152,11 @@ impl ReadPoints {
         let wanted = rounds.borrow().begun + 1;
         self.shared.wanted.notify_one();
         rounds.wait_for(|rounds| rounds.ended >= wanted).await.map_err(|_| stopped())?.result.clone()
+    }
+
+    /// Guards the `permit` of a call that is about to pass `op` on. The guard of a cheap operation does nothing.
+    pub(super) fn guard(&self, op: &Op, permit: Option<&Arc<Permit>>) -> PermitGuard<'_> {
+        PermitGuard { reader: &self.shared, permit: expensive_work(op).and(permit).cloned() }
     }
 
     /// Returns a recent reading of the cluster's revision and auth status.
@@ -163,7 +208,13 @@ impl SharedReader {
                 rounds.begun += 1;
                 rounds.began = began;
             });
+            let earlier_commands = self.unanswered().len();
             let result = self.read().await;
+            if result.is_ok() {
+                self.unanswered().drain(..earlier_commands);
+            } else if earlier_commands > 0 {
+                self.wanted.notify_one();
+            }
             let interval =
                 result.as_ref().map_or(READ_POINT_INTERVAL, |point| self.source.interval_after(point));
             self.rounds.send_modify(|rounds| {
@@ -179,6 +230,10 @@ impl SharedReader {
             });
             sleep_until(began + interval).await;
         }
+    }
+
+    fn unanswered(&self) -> MutexGuard<'_, Vec<Arc<Permit>>> {
+        self.unanswered.lock().expect("no panic while the lock is held")
     }
 
     async fn read(&self) -> Result<ReadPoint, Status> {

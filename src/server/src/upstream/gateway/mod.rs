@@ -84,6 +84,14 @@ impl GatewayUpstream {
         Self { forwarder, queues, feed, read_points, space_alarm: SpaceAlarm::default() }
     }
 
+    /// Passes an admitted command to the cluster. Under BFT, a read may enter the log, too.
+    async fn forward(&self, command: Command, ticket: RequestTicket) -> ExecuteResult {
+        let guard = self.read_points.guard(&command.op, ticket.permit.as_ref());
+        let answer = self.forwarder.execute(&ticket.identity, command, ticket.bytes).await;
+        guard.on_answer(&answer);
+        answer
+    }
+
     /// How many bytes must be reserved to receive the result of a range; `None` if the read needs no reservation.
     fn bytes_to_reserve(&self, range: &RangeRequest) -> Option<usize> {
         let may_be_large = !range.range_end.is_empty() && !range.count_only && range.limit != 1;
@@ -142,17 +150,15 @@ impl Upstream for GatewayUpstream {
     }
 
     async fn execute(&self, command: Command, ticket: RequestTicket) -> ExecuteResult {
-        let RequestTicket { identity, bytes, permit: _permit } = ticket;
-        if bytes >= LARGE_WRITE_BYTES && self.space_alarm.concerns(&command.op) {
-            self.space_alarm.check(|op| self.forwarder.read(&identity, op, 0)).await?;
+        if ticket.bytes >= LARGE_WRITE_BYTES && self.space_alarm.concerns(&command.op) {
+            self.space_alarm.check(|op| self.forwarder.read(&ticket.identity, op, 0)).await?;
         }
-        let answer = self.forwarder.execute(&identity, command, bytes).await;
+        let answer = self.forward(command, ticket).await;
         answer.inspect_err(|status| self.space_alarm.on_refusal(status))
     }
 
     async fn read(&self, op: Op, ticket: RequestTicket) -> ExecuteResult {
-        let RequestTicket { identity, bytes, permit: _permit } = ticket;
-        self.forwarder.read(&identity, op, bytes).await
+        self.forward(Command { session: None, op }, ticket).await
     }
 
     async fn read_nearest(&self, op: Op, ticket: RequestTicket) -> ExecuteResult {

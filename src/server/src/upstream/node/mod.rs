@@ -74,7 +74,7 @@ impl NodeUpstream {
     }
 
     /// Returns a handle whose requests keep `permit` until the node has finished them.
-    fn node_holding(&self, permit: Option<Permit>) -> consensusctl_node::Handle<Store> {
+    fn node_holding(&self, permit: Option<Arc<Permit>>) -> consensusctl_node::Handle<Store> {
         let node: &consensusctl_node::Handle<Store> = &self.node;
         permit.map_or_else(|| node.clone(), |permit| node.holding(permit))
     }
@@ -107,13 +107,16 @@ impl Upstream for NodeUpstream {
 
     async fn execute(&self, command: Command, ticket: RequestTicket) -> ExecuteResult {
         // The node keeps the permit even if the caller gives up.
-        let node = self.node_holding(ticket.permit);
+        let node = self.node_holding(ticket.permit.clone());
         let credential = ticket.identity.credential;
         if self.space_alarm.concerns(&command.op) {
             self.space_alarm.check(|op| requests::read(&node, credential.clone(), op)).await?;
         }
+        let guard = self.read_points.guard(&command.op, ticket.permit.as_ref());
         let payload = Payload::Client(credential, command);
-        requests::execute(&node, &payload).await.inspect_err(|status| self.space_alarm.on_refusal(status))
+        let answer = requests::execute(&node, &payload).await;
+        guard.on_answer(&answer);
+        answer.inspect_err(|status| self.space_alarm.on_refusal(status))
     }
 
     async fn read(&self, op: Op, ticket: RequestTicket) -> ExecuteResult {

@@ -1,0 +1,65 @@
+//! A burst of expensive requests does not fill the log ahead of other callers.
+
+use std::time::Duration;
+
+use consensusctl_client::proto::pb::etcdserverpb::kv_client::KvClient;
+use consensusctl_client::proto::pb::etcdserverpb::{self as pb, request_op::Request};
+use futures_util::future::join_all;
+use tokio::time::timeout;
+
+use crate::support::{Gateway, Lab, Mode, TIMEOUT};
+
+const BURSTS: usize = 15;
+const CALLS_PER_BURST: usize = 20;
+
+/// How long the callers of a burst wait before they give up.
+const CALLERS_PATIENCE: Duration = Duration::from_millis(100);
+
+/// How many transactions with one scan a server lets into the log at a time.
+const MAX_SCANS: i64 = 16;
+
+fn put(key: &'static str) -> pb::PutRequest {
+    pb::PutRequest { key: key.into(), ..Default::default() }
+}
+
+/// Abandons many transactions with a scan while nothing can be committed. Returns how many are executed afterwards.
+async fn executed_scans(lab: &Lab, address: &str) -> i64 {
+    let scan = pb::RangeRequest { key: "a".into(), range_end: "z".into(), ..Default::default() };
+    let ops = [Request::RequestPut(put("k")), Request::RequestRange(scan)];
+    let success = ops.map(|op| pb::RequestOp { request: Some(op) }).into();
+    let txn = pb::TxnRequest { success, ..Default::default() };
+    let connect = async || KvClient::connect(format!("http://{address}")).await.unwrap();
+    let mut bystander = connect().await;
+    let before = bystander.put(put("other")).await.unwrap().into_inner().header.unwrap().revision;
+
+    lab.run(&["disk", "1", "--stall"]).ok();
+    for _ in 0..BURSTS {
+        let client = connect().await;
+        let call = async || client.clone().txn(txn.clone()).await;
+        let _ = timeout(CALLERS_PATIENCE, join_all((0..CALLS_PER_BURST).map(|_| call()))).await;
+    }
+    lab.run(&["disk", "1", "--heal"]).ok();
+
+    lab.wait_until("healthy");
+    // This call waits for a permit of the abandoned calls.
+    let last = timeout(TIMEOUT, bystander.txn(txn)).await.unwrap().unwrap();
+    last.into_inner().header.unwrap().revision - before - 1
+}
+
+#[test]
+fn few_scans_enter_the_log_at_a_time_even_if_their_callers_give_up() {
+    for protocol in ["raft", "pbft"] {
+        let lab = Lab::of(protocol, 1, Mode::Processes);
+        lab.start().ok();
+        let gateway = Gateway::start(&lab, &["--timeout", "60s"]);
+        for (server, address) in [("node", &lab.address(1)), ("gateway", &gateway.address)] {
+            let executed = tokio::runtime::Runtime::new().unwrap().block_on(executed_scans(&lab, address));
+            // The server may learn late that the last bursts were abandoned.
+            let allowed = 1..=MAX_SCANS + 3 * CALLS_PER_BURST as i64;
+            assert!(
+                allowed.contains(&executed),
+                "{executed} scans were executed through a {server} of {protocol}"
+            );
+        }
+    }
+}
