@@ -7,6 +7,7 @@ use consensusctl_client::proto::pb::etcdserverpb::{self as pb, request_op::Reque
 use futures_util::future::join_all;
 use tokio::time::timeout;
 
+use super::{connect, healthy_cluster};
 use crate::support::{Gateway, Lab, Mode, TIMEOUT};
 
 const BURSTS: usize = 15;
@@ -28,13 +29,12 @@ async fn executed_scans(lab: &Lab, address: &str) -> i64 {
     let ops = [Request::RequestPut(put("k")), Request::RequestRange(scan)];
     let success = ops.map(|op| pb::RequestOp { request: Some(op) }).into();
     let txn = pb::TxnRequest { success, ..Default::default() };
-    let connect = async || KvClient::connect(format!("http://{address}")).await.unwrap();
-    let mut bystander = connect().await;
+    let mut bystander = KvClient::new(connect(address));
     let before = bystander.put(put("other")).await.unwrap().into_inner().header.unwrap().revision;
 
     lab.run(&["disk", "1", "--stall"]).ok();
     for _ in 0..BURSTS {
-        let client = connect().await;
+        let client = KvClient::new(connect(address));
         let call = async || client.clone().txn(txn.clone()).await;
         let _ = timeout(CALLERS_PATIENCE, join_all((0..CALLS_PER_BURST).map(|_| call()))).await;
     }
@@ -61,5 +61,22 @@ fn few_scans_enter_the_log_at_a_time_even_if_their_callers_give_up() {
                 "{executed} scans were executed through a {server} of {protocol}"
             );
         }
+    }
+}
+
+#[test]
+fn without_a_quorum_no_call_waits_for_ever_behind_unanswered_scans() {
+    for protocol in ["raft", "pbft"] {
+        let lab = healthy_cluster(protocol);
+        let gateway = Gateway::start(&lab, &["--timeout", "3s"]);
+        let delete = pb::DeleteRangeRequest { key: "a".into(), range_end: "z".into(), prev_kv: false };
+        let burst = async |address: &str| {
+            let client = KvClient::new(connect(address));
+            let call = async || client.clone().delete_range(delete.clone()).await.unwrap_err();
+            timeout(TIMEOUT, join_all((0..3 * MAX_SCANS).map(|_| call()))).await.expect("all calls end");
+        };
+        let node = lab.address(1);
+        lab.run(&["pause", "2,3,4"]).ok();
+        tokio::runtime::Runtime::new().unwrap().block_on(join_all([burst(&node), burst(&gateway.address)]));
     }
 }

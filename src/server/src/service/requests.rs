@@ -14,9 +14,11 @@ use tonic::Status;
 
 use super::SharedService;
 use super::caller::Caller;
+use crate::admission::fair_queue::Permit;
 use crate::admission::queues::AnsweredBy;
 use crate::api::claim::UserClaim;
 use crate::api::errors::{ExecuteResult, store_error};
+use crate::api::flow::Flow;
 use crate::observe::audit;
 use crate::upstream::RequestTicket;
 use crate::upstream::read_points::ReadPoint;
@@ -82,10 +84,29 @@ impl SharedService {
         let identity = self.identify(caller).await?;
         validate(op, &self.settings.limits()).map_err(store_error)?;
         let permit = match self.flow_of(caller, &identity) {
-            Some(flow) => Some(Arc::new(self.queues.admit(&flow, op, bytes, answered_by).await)),
+            Some(flow) => Some(Arc::new(self.wait_for_permit(&flow, op, bytes, answered_by).await?)),
             None => None,
         };
         Ok(RequestTicket { identity, bytes, permit })
+    }
+
+    /// Waits in the fair queues.
+    ///
+    /// Unanswered commands keep their permits until a shared read succeeds. So a request that needs the cluster fails
+    /// when such a read fails. Otherwise, the request would wait for as long as there is no quorum.
+    async fn wait_for_permit(
+        &self,
+        flow: &Flow,
+        op: &Op,
+        bytes: usize,
+        answered_by: AnsweredBy,
+    ) -> Result<Permit, Status> {
+        let failure = async { Box::pin(self.upstream.read_points().next_failure()).await };
+        tokio::select! {
+            biased;
+            permit = self.queues.admit(flow, op, bytes, answered_by) => Ok(permit),
+            status = failure, if matches!(answered_by, AnsweredBy::Cluster) => Err(status),
+        }
     }
 
     /// Answers a request that needs no login: for a login challenge, the auth status, or the current revision.

@@ -159,6 +159,15 @@ impl ReadPoints {
         PermitGuard { reader: &self.shared, permit: expensive_work(op).and(permit).cloned() }
     }
 
+    /// Waits until a read fails while a [`PermitGuard`] has left a permit behind, and returns the error. Starts no read.
+    pub(crate) async fn next_failure(&self) -> Status {
+        let mut rounds = self.shared.rounds.subscribe();
+        let ended_before = rounds.borrow().ended;
+        let is_stuck = |rounds: &Rounds| rounds.result.is_err() && !self.shared.unanswered().is_empty();
+        let failed = rounds.wait_for(|rounds| rounds.ended > ended_before && is_stuck(rounds)).await;
+        failed.ok().and_then(|rounds| rounds.result.clone().err()).unwrap_or_else(stopped)
+    }
+
     /// Returns a recent reading of the cluster's revision and auth status.
     ///
     /// Uses the cached result if it is younger than [`MAX_AGE`]. Otherwise, waits for the read in progress, or starts a
