@@ -17,7 +17,7 @@ use nix::sys::signal::{Signal, killpg};
 use nix::unistd::{Pid, User, chown, geteuid};
 use serde_json::Value;
 
-use crate::support::{Gateway, Lab, Mode, TIMEOUT, is_installed};
+use crate::support::{Gateway, Lab, MAX_POLL_PAUSE, Mode, TIMEOUT, is_installed};
 
 /// The number of PostgreSQL servers.
 const MEMBERS: usize = 3;
@@ -98,7 +98,7 @@ impl Postgres {
                 return leader;
             }
             assert!(begun.elapsed() < 2 * TIMEOUT, "{roles:?}");
-            thread::yield_now();
+            thread::sleep(MAX_POLL_PAUSE);
         }
     }
 }

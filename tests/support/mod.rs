@@ -360,6 +360,9 @@ impl Drop for Lab {
     }
 }
 
+/// The longest pause between two checks of a condition.
+pub(crate) const MAX_POLL_PAUSE: Duration = Duration::from_millis(100);
+
 /// Waits until a condition holds. Panics if it takes too long.
 #[track_caller]
 pub(crate) fn eventually<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
@@ -368,7 +371,8 @@ pub(crate) fn eventually<T>(what: &str, mut condition: impl FnMut() -> Option<T>
         if let Some(value) = condition() {
             return value;
         }
-        std::thread::yield_now();
+        // Many conditions start a process. Without a pause, they would take the processor from the cluster.
+        std::thread::sleep((start.elapsed() / 4).min(MAX_POLL_PAUSE));
     }
     panic!("gave up after {TIMEOUT:?}, waiting until {what}");
 }

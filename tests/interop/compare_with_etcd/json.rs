@@ -2,12 +2,11 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
-use std::time::Instant;
 
 use serde_json::Value;
 
 use super::beside_etcd;
-use crate::support::TIMEOUT;
+use crate::support::{TIMEOUT, eventually};
 
 /// The paths and bodies of calls, in their order. The keys are `foo` and `fop`.
 pub(super) const CALLS: &[(&str, &str)] = &[
@@ -112,13 +111,10 @@ fn without_ids(mut value: Value) -> Value {
 }
 
 pub(crate) fn wait_until_served(address: &str) {
-    let begun = Instant::now();
-    while TcpStream::connect(address).is_err()
-        || post(address, "/v3/kv/range", r#"{"key":"YQ=="}"#, 1).0 != 200
-    {
-        assert!(begun.elapsed() < TIMEOUT, "{address} does not serve");
-        std::thread::yield_now();
-    }
+    eventually(&format!("{address} serves"), || {
+        TcpStream::connect(address).ok()?;
+        (post(address, "/v3/kv/range", r#"{"key":"YQ=="}"#, 1).0 == 200).then_some(())
+    });
 }
 
 #[test]

@@ -4,11 +4,7 @@
 //! Calls are random; a failure prints their seed.
 //! `COMPARE_WITH_ETCD_SEEDS=100 cargo test --test interop compare_with_etcd` runs more seeds.
 
-#![expect(
-    clippy::print_stdout,
-    clippy::disallowed_methods,
-    reason = "tests panic on anything unexpected, print a summary, and wait in real time"
-)]
+#![expect(clippy::print_stdout, reason = "the tests print a summary")]
 
 mod json;
 mod services;
