@@ -22,6 +22,7 @@ mod watching;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use consensusctl_coordination::{ClientHost as _, QuorumCalls, ReadAgreement, opening_read};
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{
@@ -36,7 +37,7 @@ use consensusctl_net::voting::{self, INBOX_CAPACITY, MAX_CALLS, Replicas, ThisPr
 pub(crate) use current::MemberEndpoints;
 pub use equivocating::{EquivocatingClient, VARIANT_A, VARIANT_B};
 pub(crate) use response::FromResponse;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
 
@@ -52,10 +53,15 @@ use crate::watch::Watch;
 
 type Calls<P> = voting::Calls<P, Error>;
 type QuorumCall<T = Time> = voting::QuorumCall<Error, T>;
+type PendingAnswer = oneshot::Receiver<Result<Bytes, Error>>;
 
 /// The default time after which a request without enough replies is sent again, to all replicas. This is several times
 /// as long as ordering takes, and short compared to the time after which replicas replace an idle primary.
 pub const DEFAULT_RETRY_INTERVAL: Duration = Duration::from_millis(300);
+
+/// How many reads of a range a client sends through the log at a time. Each of them holds up all writes while the replicas
+/// scan its range.
+const MAX_ORDERED_SCANS: usize = 2;
 
 /// The settings of a BFT client, which signs its requests and compares the replicas' answers: the cluster's members,
 /// and the client's own identity.
@@ -132,6 +138,8 @@ pub(crate) struct QuorumClient {
     limits: Limits,
     /// The members' endpoints, for calls that do not go through the protocol's client, such as serializable reads.
     members: Arc<MemberEndpoints>,
+    /// The permits for [`MAX_ORDERED_SCANS`], which all clients of one background task share.
+    ordered_scans: Arc<Semaphore>,
     pub(crate) id: NodeId,
     pub(crate) login: Login,
 }
@@ -182,6 +190,7 @@ impl QuorumClient {
             max_command_bytes,
             limits,
             members,
+            ordered_scans: Arc::new(Semaphore::new(MAX_ORDERED_SCANS)),
             id,
             login: Login::default(),
         })
@@ -191,7 +200,8 @@ impl QuorumClient {
     pub(crate) fn with_login(&self, login: &Login) -> Self {
         let queue = self.queue.clone();
         let members = Arc::clone(&self.members);
-        Self { queue, driver: None, members, login: login.clone(), ..*self }
+        let ordered_scans = Arc::clone(&self.ordered_scans);
+        Self { queue, driver: None, members, ordered_scans, login: login.clone(), ..*self }
     }
 
     /// Closes the client and waits for its background task to end.
@@ -247,13 +257,29 @@ impl QuorumClient {
     /// store.
     pub(crate) async fn reply_to(&self, command: Command) -> Result<Reply, Error> {
         let deadline = Instant::now() + self.timeout;
-        // In a box, because space for it would make every call larger.
-        if let Some(range) = ReadAgreement::range_of(&command)
-            && let Some(reply) = Box::pin(self.read(range.clone(), ResultLimit::OnePage, deadline)).await?
-        {
-            return Ok(reply);
+        let Some(range) = ReadAgreement::range_of(&command) else {
+            return self.send(&Payload::Client(self.login.credential(), command), deadline).await;
+        };
+        // In boxes, because space for them would make every call larger.
+        match Box::pin(self.read(range.clone(), ResultLimit::OnePage, deadline)).await? {
+            Some(reply) => Ok(reply),
+            None => Box::pin(self.order_scan(command, deadline)).await,
         }
-        self.send(&Payload::Client(self.login.credential(), command), deadline).await
+    }
+
+    /// Sends a read of a range through the log, once fewer than [`MAX_ORDERED_SCANS`] others are on that way.
+    async fn order_scan(&self, command: Command, deadline: Instant) -> Result<Reply, Error> {
+        let Ok(Ok(permit)) = timeout_at(deadline, Arc::clone(&self.ordered_scans).acquire_owned()).await
+        else {
+            return Err(Error::too_many_requests());
+        };
+        let answer = self.submit(&Payload::Client(self.login.credential(), command), deadline).await?;
+        // The command stays in the log if its caller gives up. So a task keeps the permit.
+        let waiting = tokio::spawn(async move {
+            let _permit = permit;
+            reply_in(answer).await
+        });
+        waiting.await.map_err(|_| stopped_during_call())?
     }
 
     /// Reads a range linearizably, unless its result may be large. See
@@ -284,22 +310,34 @@ impl QuorumClient {
     }
 
     async fn send(&self, payload: &Payload, deadline: Instant) -> Result<Reply, Error> {
+        reply_in(self.submit(payload, deadline).await?).await
+    }
+
+    /// Passes a payload to the background task.
+    async fn submit(&self, payload: &Payload, deadline: Instant) -> Result<PendingAnswer, Error> {
         let reads = matches!(payload, Payload::Client(_, command) if command.op.is_read_only());
         let command = payload.to_bytes();
         if command.len() > self.max_command_bytes {
             return Err(Error::refused(THIS_CLIENT, RejectReason::TooLarge));
         }
-        let (caller, result) = oneshot::channel();
+        let (caller, answer) = oneshot::channel();
         let call = QuorumCall { command, reads, deadline, caller };
         match timeout_at(deadline, self.queue.send(call)).await {
-            Ok(Ok(())) => {}
-            Ok(Err(_)) => return Err(Error::Unreachable { message: "the client has stopped".to_owned() }),
-            Err(_) => return Err(Error::too_many_requests()),
+            Ok(Ok(())) => Ok(answer),
+            Ok(Err(_)) => Err(Error::Unreachable { message: "the client has stopped".to_owned() }),
+            Err(_) => Err(Error::too_many_requests()),
         }
-        let lost = |_| Error::Unknown { message: "the client has stopped".to_owned() };
-        let agreed = result.await.map_err(lost)??;
-        Reply::from_bytes(agreed).map_err(|error| unreadable(&error.to_string()))
     }
+}
+
+/// Waits for the reply on which enough replicas agree.
+async fn reply_in(answer: PendingAnswer) -> Result<Reply, Error> {
+    let agreed = answer.await.map_err(|_| stopped_during_call())??;
+    Reply::from_bytes(agreed).map_err(|error| unreadable(&error.to_string()))
+}
+
+fn stopped_during_call() -> Error {
+    Error::Unknown { message: "the client has stopped".to_owned() }
 }
 
 fn answer_in<A: FromResponse>(reply: Reply) -> Result<A, Error> {

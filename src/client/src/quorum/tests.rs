@@ -348,6 +348,29 @@ async fn the_replicas_can_agree_on_an_error_or_an_invalid_answer() {
     }
 }
 
+#[tokio::test]
+async fn a_scan_in_the_log_keeps_its_permit_until_it_is_answered_even_if_its_caller_gives_up() {
+    let mut harness = harness(LONG);
+    let client = std::sync::Arc::clone(&harness.client);
+    let scan = RangeRequest { key: "a".into(), range_end: "b".into(), ..RangeRequest::default() };
+    let taken = || MAX_ORDERED_SCANS - client.ordered_scans.available_permits();
+    let fall_back_to_the_log = async {
+        harness.agree(STORE_ERROR).await;
+        while taken() == 0 {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::select! {
+        reply = client.execute::<RangeResponse>(Op::Range(scan)) => panic!("{reply:?} came without an answer"),
+        () = fall_back_to_the_log => {}
+    }
+    assert_eq!(taken(), 1);
+
+    harness.agree(STORE_ERROR + 1).await;
+    let all_permits = client.ordered_scans.acquire_many(MAX_ORDERED_SCANS as u32);
+    drop(tokio::time::timeout(LONG / 2, all_permits).await.expect("the answer frees the permit"));
+}
+
 /// A store that is empty until the test supplies the operator's checkpoint.
 #[derive(Debug, Default)]
 struct GivenCheckpoint {
