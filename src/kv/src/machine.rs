@@ -81,7 +81,7 @@ impl StateMachine for Store {
     }
 
     fn is_slow(read: &Read) -> bool {
-        !read.op.reads_one_key()
+        !read.op.reads_one_key() && !read.op.only_counts()
     }
 
     fn has_background_work(&self) -> bool {

@@ -104,6 +104,21 @@ impl Op {
         }
     }
 
+    /// Whether the operation does nothing but count the current keys of one range. The store needs no scan for that.
+    pub(crate) fn only_counts(&self) -> bool {
+        let range = match self {
+            Self::Range(range) => range,
+            Self::Txn(TxnRequest { compare, success, failure }) => {
+                match (&compare[..], &success[..], &failure[..]) {
+                    ([], [TxnOp::Range(range)], []) => range,
+                    _ => return false,
+                }
+            }
+            _ => return false,
+        };
+        range.count_only && range.revision <= 0
+    }
+
     /// The memory that the operation's lists take, in bytes. This can be thirty times the size of the operation's
     /// encoding.
     pub fn list_bytes(&self) -> usize {

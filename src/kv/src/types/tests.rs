@@ -72,7 +72,11 @@ fn the_audit_log_describes_only_administrative_operations() {
 #[test]
 fn an_operation_tells_its_first_key_and_what_it_may_cost() {
     let swap = TxnOp::Put(PutRequest { prev_kv: true, ..put("k", "") });
+    let count = RangeRequest { count_only: true, ..scan("k") };
     for (op, key, is_slow, may_be_undone) in [
+        (Op::Range(count.clone()), Some("k"), false, false),
+        (Op::Txn(txn(TxnOp::Range(count.clone()))), Some("k"), false, false),
+        (Op::Range(RangeRequest { revision: 1, ..count }), Some("k"), true, false),
         (Op::Range(get("k")), Some("k"), false, false),
         (Op::Range(scan("k")), Some("k"), true, false),
         (Op::Put(put("k", "")), Some("k"), true, false),
