@@ -159,7 +159,11 @@ pub async fn serve_gateway(
 ) {
     let _following = JoinSet::from_iter([follow_members(config.watcher.clone(), config.cluster_id)]);
     let settings = config.settings;
-    let queues = Arc::new(Queues::new(MAX_EXECUTING));
+    let mut queues = Queues::new(MAX_EXECUTING);
+    if config.orders_reads() {
+        queues.limit_ordered_reads();
+    }
+    let queues = Arc::new(queues);
     let upstream = Arc::new(GatewayUpstream::start(config, Arc::clone(&queues)));
     let service = SharedService::start(upstream, queues, settings, Arc::default());
     let _monitoring = service.availability.stop_on_drop();

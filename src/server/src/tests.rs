@@ -16,6 +16,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::StoreLimits;
 use crate::admission::queues::{AnsweredBy, Queues};
+use crate::admission::work::{UNCOUNTED, expensive_work};
 use crate::api::flow::Flow;
 use crate::node::Node;
 use crate::upstream::node::NodeUpstream;
@@ -68,7 +69,7 @@ async fn a_cancelled_call_keeps_its_permit_until_its_request_ends() {
     let (node, _data) = start().await;
     let queues = Arc::new(Queues::new(1));
     let flow = Flow::default();
-    let admit = || queues.admit(&flow, &Op::OpenSession, 0, AnsweredBy::Cluster);
+    let admit = || queues.admit(&flow, None, 0, AnsweredBy::Cluster);
     let upstream = NodeUpstream::start(node.handle.clone(), Arc::clone(&queues));
     node.replica.pause();
     let command =
@@ -90,26 +91,28 @@ async fn expensive_requests_wait_for_each_other_but_others_do_not_wait_for_them(
     let txn = |failure| TxnRequest { failure, ..TxnRequest::default() };
     let nested = |ops| Op::Txn(txn(vec![TxnOp::Txn(txn(ops))]));
     let cheap = nested(vec![TxnOp::Put(put.clone()), TxnOp::Range(get.clone())]);
+    assert_eq!(expensive_work(&cheap, UNCOUNTED), None);
 
     let cases = [
         (Op::Range(scan.clone()), 64),
         (Op::Put(keep.clone()), 128),
-        (Op::DeleteRange(delete.clone()), 16),
+        (Op::DeleteRange(delete.clone()), 4),
         (Op::Lease(LeaseOp::List), 64),
         (Op::Lease(LeaseOp::KeepAlive(vec![1; 1024])), 4),
         (nested(vec![TxnOp::Put(put.clone()); 128]), 32),
         (nested(vec![TxnOp::Put(keep); 128]), 1),
-        (nested(vec![TxnOp::Put(put), TxnOp::Range(scan.clone())]), 16),
+        (nested(vec![TxnOp::Put(put), TxnOp::Range(scan.clone())]), 4),
         (nested(vec![TxnOp::Range(scan); 128]), 1),
         (nested(vec![TxnOp::DeleteRange(delete), TxnOp::Range(get)]), 2),
     ];
     for (op, at_a_time) in cases {
         let queues = Queues::new(1000);
         let flow = Flow::default();
-        let admit = |op, bytes, answered_by| queues.admit(&flow, op, bytes, answered_by).now_or_never();
-        let admitted: Vec<_> = std::iter::from_fn(|| admit(&op, 0, AnsweredBy::Cluster)).collect();
+        let units = expensive_work(&op, UNCOUNTED).unwrap();
+        let admit =
+            |answered_by| queues.work_queue(&op, answered_by).acquire_many(&flow, units).now_or_never();
+        let admitted: Vec<_> = std::iter::from_fn(|| admit(AnsweredBy::Cluster)).collect();
         assert_eq!(admitted.len(), at_a_time, "{op:?}");
-        assert!(admit(&cheap, 1 << 20, AnsweredBy::Cluster).is_some(), "a large but cheap request");
-        assert!(admit(&op, 0, AnsweredBy::OwnState).is_some(), "a serializable read");
+        assert!(admit(AnsweredBy::OwnState).is_some(), "a serializable read");
     }
 }

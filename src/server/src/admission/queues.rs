@@ -11,7 +11,7 @@ use super::key_turns::KeyTurns;
 use super::logins::LoginThrottle;
 use super::result_queue::capacity_for_results;
 use super::streams::StreamLimits;
-use super::work::{MAX_READ_UNITS, MAX_WRITE_UNITS, expensive_work};
+use super::work::{MAX_ORDERED_READ_UNITS, MAX_READ_UNITS, MAX_WRITE_UNITS};
 use crate::api::flow::Flow;
 
 /// How many calls of clients are executed at the same time: enough to use the capacity of a cluster. A call that has
@@ -89,6 +89,8 @@ pub(crate) struct Queues {
     cluster_requests: RequestQueues,
     /// The queues for requests that the server answers from its own state, without asking the cluster.
     local_requests: RequestQueues,
+    /// The queue for expensive reads that enter the log; `None` if this server sends no reads through the log.
+    ordered_reads: Option<FairQueue>,
     /// The queue for tasks that continue even if their callers give up.
     pub(crate) detached_tasks: FairQueue,
     /// The queue for computing the digests of large results.
@@ -115,6 +117,7 @@ impl Queues {
         Self {
             cluster_requests: RequestQueues::new(max_executing),
             local_requests: RequestQueues::new(MAX_EXECUTING),
+            ordered_reads: None,
             detached_tasks: FairQueue::new(MAX_DETACHED),
             digests: FairQueue::new(MAX_DIGESTS),
             fetches: FairQueue::new(capacity_for_results(call_memory)),
@@ -128,30 +131,57 @@ impl Queues {
         }
     }
 
+    /// Admits fewer expensive reads at a time, because this server's reads enter the log and hold up all writes.
+    ///
+    /// Plain reads of a range are exempt. The client orders them only as a last resort, and limits them itself.
+    pub(crate) fn limit_ordered_reads(&mut self) {
+        self.ordered_reads = Some(FairQueue::new(MAX_ORDERED_READ_UNITS));
+    }
+
     /// How much of each limit of this server and of its process is in use.
     pub(crate) fn usage(&self) -> impl Iterator<Item = (Limit, Usage)> + use<> {
         let process = ConnectionSlots::of_this_process().usage();
         [(Limit::Memory, memory_usage())].into_iter().chain(process).chain(self.streams.usage())
     }
 
-    /// Waits until a request for `op` that has `bytes` bytes may be passed on to the store. Cancel safe.
-    pub(crate) async fn admit(&self, flow: &Flow, op: &Op, bytes: usize, answered_by: AnsweredBy) -> Permit {
-        let queues = match answered_by {
-            AnsweredBy::Cluster => &self.cluster_requests,
-            AnsweredBy::OwnState => &self.local_requests,
-        };
-        let work_queue = if op.is_read_only() { &queues.expensive_reads } else { &queues.expensive_writes };
-        let for_work = expensive_work(op).map(|units| (work_queue, units));
-        let for_size = (bytes >= UNIT_BYTES).then_some((&queues.large, bytes / UNIT_BYTES));
-        let mut earlier = None;
-        for (queue, units) in for_work.into_iter().chain(for_size) {
+    /// The queue in which `op` waits first if it is [expensive](super::work::expensive_work).
+    pub(crate) fn work_queue(&self, op: &Op, answered_by: AnsweredBy) -> &FairQueue {
+        let queues = self.requests(answered_by);
+        match op {
+            Op::Range(_) => &queues.expensive_reads,
+            _ if op.is_read_only() => self.ordered_reads.as_ref().unwrap_or(&queues.expensive_reads),
+            _ => &queues.expensive_writes,
+        }
+    }
+
+    /// Waits until a request that has `bytes` bytes may be passed on to the store. Cancel safe.
+    ///
+    /// `work` is the request's permit from its [work queue](Self::work_queue), if the request needs one. The returned
+    /// permit includes it.
+    pub(crate) async fn admit(
+        &self,
+        flow: &Flow,
+        work: Option<Box<Permit>>,
+        bytes: usize,
+        answered_by: AnsweredBy,
+    ) -> Permit {
+        let queues = self.requests(answered_by);
+        let mut earlier = work;
+        if bytes >= UNIT_BYTES {
             // In boxes, because space for the wait and its permit would make every call larger.
-            let mut permit = Box::new(Box::pin(queue.acquire_many(flow, units)).await);
+            let mut permit = Box::new(Box::pin(queues.large.acquire_many(flow, bytes / UNIT_BYTES)).await);
             permit.attached = earlier;
             earlier = Some(permit);
         }
         let mut permit = queues.calls.acquire(flow).await;
         permit.attached = earlier;
         permit
+    }
+
+    fn requests(&self, answered_by: AnsweredBy) -> &RequestQueues {
+        match answered_by {
+            AnsweredBy::Cluster => &self.cluster_requests,
+            AnsweredBy::OwnState => &self.local_requests,
+        }
     }
 }

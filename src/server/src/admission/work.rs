@@ -1,44 +1,67 @@
-//! [`expensive_work`]: how long an operation may occupy the store, judged from the request alone.
+//! [`expensive_work`]: how long an operation may occupy the store.
 //!
 //! A command that has entered the log can be neither cancelled nor overtaken, and every node executes it. A request of a
 //! few bytes can take the store a second. So only a few such requests may be on their way at a time.
 //!
-//! Work is counted in *units*. One unit is an operation on a single key. The store may change while a request waits, so
-//! each weight assumes a large store.
+//! Work is counted in *units*. One unit is an operation on a single key. A request does not tell how many keys its ranges
+//! have, so each range is assumed to be large. Most ranges are small, though, such as the queue of a lock. A request that
+//! has to wait can therefore have its keys [counted](count_request), and is then weighed again.
 
-use consensusctl_kv::{DeleteRangeRequest, LeaseOp, Op, PutRequest, TxnOp, TxnRequest};
+use bytes::Bytes;
+use consensusctl_kv::{
+    Compare, CompareTarget, DeleteRangeRequest, LeaseOp, Op, PutRequest, RangeRequest, SortTarget, TxnOp,
+    TxnRequest,
+};
 
 /// The work that expensive writes may have in progress together.
-pub(super) const MAX_WRITE_UNITS: usize = 16 * SCAN_UNITS;
+pub(super) const MAX_WRITE_UNITS: usize = 4 * SCAN_UNITS;
 
-/// The work that expensive reads may have in progress together. At a node, these reads hold up only each other.
+/// The work that expensive reads may have in progress together, if these reads hold up only each other.
 pub(super) const MAX_READ_UNITS: usize = 64 * SCAN_UNITS;
+
+/// The work that expensive reads may have in progress together, if these reads enter the log.
+pub(super) const MAX_ORDERED_READ_UNITS: usize = 2 * SCAN_UNITS;
 
 /// The most work that a cheap operation has. A compare-and-swap of a few keys is cheap.
 const MAX_CHEAP_UNITS: usize = 16;
 
-/// The weight of returning a stored value from a transaction. Every replica may have to encode the value.
+/// How many keys a scan passes in one unit of work.
+const KEYS_PER_UNIT: usize = 16;
+
+/// The weight of returning or comparing a stored value. Every replica may have to encode a value that is returned.
 const VALUE_UNITS: usize = 6;
+
+/// The least weight of a range: a pass over the index, to count the current keys or to skip the deleted ones.
+const INDEX_UNITS: usize = 8;
 
 /// The weight of a step that takes up to a few milliseconds, such as copying and hashing a stored value.
 const STEP_UNITS: usize = 32;
 
-/// The weight of a pass over a range of keys, or over all leases.
-const SCAN_UNITS: usize = 256;
+/// The weight of a pass over a large range of keys, or over all leases.
+const SCAN_UNITS: usize = 1024;
 
 /// The weight of rewriting much of the store in a way that a caller can repeat at will.
 ///
 /// A compaction hashes the remaining versions again. A range deletion that is undone leaves its keys for the next one.
-const REWRITE_UNITS: usize = 2048;
+const REWRITE_UNITS: usize = 2 * SCAN_UNITS;
 
-/// The units of work that `op` may cause; `None` if the operation is cheap.
-pub(crate) fn expensive_work(op: &Op) -> Option<usize> {
+/// The number of keys in ranges that have not been counted.
+pub(crate) const UNCOUNTED: usize = usize::MAX;
+
+/// The end of a range that has all keys from its first key on.
+const NO_END: &[u8] = b"\0";
+
+/// The units of work that `op` may cause if none of its ranges has more than `keys` keys; `None` if the operation is
+/// cheap.
+pub(crate) fn expensive_work(op: &Op, keys: usize) -> Option<usize> {
+    let is_undoable_txn = matches!(op, Op::Txn(_)) && op.may_be_undone();
+    let scale = Scale { keys, max_deletion_units: if is_undoable_txn { REWRITE_UNITS } else { SCAN_UNITS } };
     let units = match op {
-        Op::Range(range) => scan_units(&range.range_end),
+        // Other queues limit the memory for the result of a plain read.
+        Op::Range(range) => scale.range_units(range),
         Op::Put(put) => put_units(put),
-        Op::DeleteRange(delete) => delete_units(delete, SCAN_UNITS),
-        Op::Txn(txn) if op.may_be_undone() => txn_units(txn, REWRITE_UNITS),
-        Op::Txn(txn) => txn_units(txn, SCAN_UNITS),
+        Op::DeleteRange(delete) => scale.delete_units(delete),
+        Op::Txn(txn) => scale.txn_units(txn),
         Op::Lease(lease) => lease_units(lease),
         Op::Compact(_) => REWRITE_UNITS,
         Op::PinSnapshot => SCAN_UNITS,
@@ -49,29 +72,108 @@ pub(crate) fn expensive_work(op: &Op) -> Option<usize> {
     (units > MAX_CHEAP_UNITS).then_some(units)
 }
 
-/// The work of a transaction's comparisons and of its more expensive branch.
-fn txn_units(txn: &TxnRequest, range_deletion_units: usize) -> usize {
-    let of_op = |op: &TxnOp| match op {
-        TxnOp::Range(range) => scan_units(&range.range_end).max(VALUE_UNITS),
-        TxnOp::Put(put) => put_units(put),
-        TxnOp::DeleteRange(delete) => delete_units(delete, range_deletion_units),
-        TxnOp::Txn(nested) => txn_units(nested, range_deletion_units),
-    };
-    let of_branch = |branch: &[TxnOp]| branch.iter().map(of_op).sum::<usize>();
-    let of_comparisons: usize = txn.compare.iter().map(|compare| scan_units(&compare.range_end)).sum();
-    of_comparisons + of_branch(&txn.success).max(of_branch(&txn.failure))
+/// A cheap read that counts the keys of all ranges in `op`, and the keys between those ranges; `None` if no count would
+/// make the operation lighter.
+pub(crate) fn count_request(op: &Op) -> Option<RangeRequest> {
+    if expensive_work(op, 0) == expensive_work(op, UNCOUNTED) {
+        return None;
+    }
+    let mut ranges = Vec::new();
+    match op {
+        Op::Range(range) => ranges.push((&range.key, &range.range_end)),
+        Op::DeleteRange(delete) => ranges.push((&delete.key, &delete.range_end)),
+        Op::Txn(txn) => collect_ranges(txn, &mut ranges),
+        _ => {}
+    }
+    ranges.retain(|(_, end)| !end.is_empty());
+    let key = ranges.iter().map(|(key, _)| *key).min()?;
+    let range_end = ranges.iter().map(|(_, end)| *end).max_by_key(|end| (*end == NO_END, *end))?;
+    Some(RangeRequest {
+        key: key.clone(),
+        range_end: range_end.clone(),
+        count_only: true,
+        ..RangeRequest::default()
+    })
 }
 
-fn scan_units(range_end: &[u8]) -> usize {
-    if range_end.is_empty() { 1 } else { SCAN_UNITS }
+/// Adds the key and the range end of each comparison, read and deletion in `txn`.
+fn collect_ranges<'a>(txn: &'a TxnRequest, ranges: &mut Vec<(&'a Bytes, &'a Bytes)>) {
+    ranges.extend(txn.compare.iter().map(|compare| (&compare.key, &compare.range_end)));
+    for op in txn.success.iter().chain(&txn.failure) {
+        match op {
+            TxnOp::Range(range) => ranges.push((&range.key, &range.range_end)),
+            TxnOp::DeleteRange(delete) => ranges.push((&delete.key, &delete.range_end)),
+            TxnOp::Txn(nested) => collect_ranges(nested, ranges),
+            TxnOp::Put(_) => {}
+        }
+    }
+}
+
+/// Weighs the parts of one operation.
+struct Scale {
+    /// The most keys that a range of the operation has.
+    keys: usize,
+    /// The weight of deleting a large range.
+    max_deletion_units: usize,
+}
+
+impl Scale {
+    /// The work of a transaction's comparisons and of its more expensive branch.
+    fn txn_units(&self, txn: &TxnRequest) -> usize {
+        let of_op = |op: &TxnOp| match op {
+            TxnOp::Range(range) => self.range_units(range).max(self.result_units(range)),
+            TxnOp::Put(put) => put_units(put),
+            TxnOp::DeleteRange(delete) => self.delete_units(delete),
+            TxnOp::Txn(nested) => self.txn_units(nested),
+        };
+        let of_branch = |branch: &[TxnOp]| branch.iter().map(of_op).sum::<usize>();
+        let of_comparisons: usize = txn.compare.iter().map(|compare| self.compare_units(compare)).sum();
+        of_comparisons + of_branch(&txn.success).max(of_branch(&txn.failure))
+    }
+
+    /// The work of finding the result of a read.
+    fn range_units(&self, range: &RangeRequest) -> usize {
+        if range.range_end.is_empty() {
+            1
+        } else if range.revision > 0 {
+            // Such a read also visits deleted keys, which a count leaves out.
+            SCAN_UNITS
+        } else if range.count_only {
+            INDEX_UNITS
+        } else {
+            self.scan_units(range.sort_target == SortTarget::Value)
+        }
+    }
+
+    /// The work of returning the result of a read from a transaction.
+    fn result_units(&self, range: &RangeRequest) -> usize {
+        let limit = usize::try_from(range.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
+        let found = if range.range_end.is_empty() { 1 } else { self.keys.min(limit) };
+        if range.count_only { 0 } else { found.saturating_mul(VALUE_UNITS).min(SCAN_UNITS) }
+    }
+
+    fn compare_units(&self, compare: &Compare) -> usize {
+        let compares_values = matches!(compare.target, CompareTarget::Value(_));
+        if compare.range_end.is_empty() { 1 } else { self.scan_units(compares_values) }
+    }
+
+    fn scan_units(&self, compares_values: bool) -> usize {
+        let units =
+            if compares_values { self.keys.saturating_mul(VALUE_UNITS) } else { self.keys / KEYS_PER_UNIT };
+        units.clamp(INDEX_UNITS, SCAN_UNITS)
+    }
+
+    fn delete_units(&self, delete: &DeleteRangeRequest) -> usize {
+        let per_key = write_units(delete.prev_kv);
+        if delete.range_end.is_empty() {
+            return per_key;
+        }
+        self.keys.saturating_mul(per_key).clamp(INDEX_UNITS, self.max_deletion_units)
+    }
 }
 
 fn put_units(put: &PutRequest) -> usize {
     if put.ignore_value { STEP_UNITS } else { write_units(put.prev_kv) }
-}
-
-fn delete_units(delete: &DeleteRangeRequest, range_deletion_units: usize) -> usize {
-    if delete.range_end.is_empty() { write_units(delete.prev_kv) } else { range_deletion_units }
 }
 
 fn write_units(returns_value: bool) -> usize {
@@ -84,5 +186,73 @@ fn lease_units(op: &LeaseOp) -> usize {
         LeaseOp::KeepAlive(ids) => ids.len(),
         // A revocation may delete many keys, but each of them has cost the caller a put.
         LeaseOp::Revoke(_) | LeaseOp::Grant { .. } | LeaseOp::Show { keys: false, .. } => 1,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use consensusctl_kv::CompareResult;
+
+    use super::*;
+
+    fn range(key: &'static str, range_end: &'static str) -> RangeRequest {
+        RangeRequest { key: key.into(), range_end: range_end.into(), ..RangeRequest::default() }
+    }
+
+    fn delete(key: &'static str, range_end: &'static str) -> DeleteRangeRequest {
+        DeleteRangeRequest { key: key.into(), range_end: range_end.into(), prev_kv: false }
+    }
+
+    fn txn(failure: Vec<TxnOp>) -> TxnRequest {
+        TxnRequest { failure, ..TxnRequest::default() }
+    }
+
+    fn comparison(target: CompareTarget) -> TxnRequest {
+        let compare =
+            Compare { result: CompareResult::Equal, target, key: "a".into(), range_end: "b".into() };
+        TxnRequest { compare: vec![compare], ..TxnRequest::default() }
+    }
+
+    #[test]
+    fn the_weight_of_a_range_depends_on_its_keys_and_on_what_is_done_with_them() {
+        let scan = range("a", "b");
+        let first = RangeRequest { limit: 1, sort_target: SortTarget::Create, ..scan.clone() };
+        let lock = txn(vec![TxnOp::Range(range("a", "")), TxnOp::Range(first)]);
+        let undoable = txn(vec![TxnOp::DeleteRange(delete("a", "b")), TxnOp::Range(range("a", ""))]);
+        let by_value = RangeRequest { sort_target: SortTarget::Value, ..scan.clone() };
+        // The weights with no key, with 160 keys, and without a count. A cheap operation weighs 0 here.
+        let cases = [
+            (Op::Range(scan.clone()), [0, 0, 1024]),
+            (Op::Range(by_value), [0, 960, 1024]),
+            (Op::Range(RangeRequest { revision: 1, ..scan.clone() }), [1024, 1024, 1024]),
+            (Op::Range(RangeRequest { count_only: true, ..scan.clone() }), [0, 0, 0]),
+            (Op::DeleteRange(delete("a", "b")), [0, 160, 1024]),
+            (Op::Txn(lock), [0, 0, 1030]),
+            (Op::Txn(txn(vec![TxnOp::Range(scan)])), [0, 960, 1024]),
+            (Op::Txn(undoable), [0, 166, 2054]),
+            (Op::Txn(comparison(CompareTarget::Mod(1))), [0, 0, 1024]),
+            (Op::Txn(comparison(CompareTarget::Value("v".into()))), [0, 960, 1024]),
+        ];
+        for (op, weights) in cases {
+            assert_eq!(
+                [0, 160, UNCOUNTED].map(|keys| expensive_work(&op, keys).unwrap_or(0)),
+                weights,
+                "{op:?}"
+            );
+            assert_eq!(count_request(&op).is_some(), weights[0] < weights[2], "{op:?}");
+        }
+    }
+
+    #[test]
+    fn one_cheap_count_covers_all_ranges_of_a_transaction() {
+        let count = |ops| count_request(&Op::Txn(txn(ops))).unwrap();
+        let expected = |key, range_end| RangeRequest { count_only: true, ..range(key, range_end) };
+        let nested = TxnOp::Txn(comparison(CompareTarget::Mod(1)));
+        let single_keys = [TxnOp::Range(range("0", "")), TxnOp::DeleteRange(delete("z", ""))];
+        let bounded = [&[TxnOp::DeleteRange(delete("c", "d")), nested], &single_keys[..]].concat();
+        assert_eq!(count(bounded), expected("a", "d"));
+        let open = vec![TxnOp::Range(range("m", "\0")), TxnOp::Range(range("x", "y"))];
+        assert_eq!(count(open), expected("m", "\0"));
+        assert_eq!(expensive_work(&Op::Range(expected("m", "\0")), UNCOUNTED), None);
     }
 }

@@ -8,19 +8,23 @@ use std::sync::Arc;
 use consensusctl_client::proto::Header;
 use consensusctl_coordination::Freshness;
 use consensusctl_kv::{
-    AuthOp, AuthResponse, AuthResult, Command, KvError, Op, RangeResponse, Response, validate,
+    AuthOp, AuthResponse, AuthResult, Command, KvError, Op, RangeResponse, Response, TxnOp, TxnOpResponse,
+    TxnRequest, validate,
 };
+use futures_util::FutureExt as _;
 use tonic::Status;
 
 use super::SharedService;
 use super::caller::Caller;
 use crate::admission::fair_queue::Permit;
 use crate::admission::queues::AnsweredBy;
+use crate::admission::work::{UNCOUNTED, count_request, expensive_work};
 use crate::api::claim::UserClaim;
 use crate::api::errors::{ExecuteResult, store_error};
 use crate::api::flow::Flow;
 use crate::observe::audit;
 use crate::upstream::RequestTicket;
+use crate::upstream::identity::UserIdentity;
 use crate::upstream::read_points::ReadPoint;
 
 impl SharedService {
@@ -84,7 +88,9 @@ impl SharedService {
         let identity = self.identify(caller).await?;
         validate(op, &self.settings.limits()).map_err(store_error)?;
         let permit = match self.flow_of(caller, &identity) {
-            Some(flow) => Some(Arc::new(self.wait_for_permit(&flow, op, bytes, answered_by).await?)),
+            Some(flow) => {
+                Some(Arc::new(self.wait_for_permit(&flow, &identity, op, bytes, answered_by).await?))
+            }
             None => None,
         };
         Ok(RequestTicket { identity, bytes, permit })
@@ -97,16 +103,65 @@ impl SharedService {
     async fn wait_for_permit(
         &self,
         flow: &Flow,
+        identity: &UserIdentity,
         op: &Op,
         bytes: usize,
         answered_by: AnsweredBy,
     ) -> Result<Permit, Status> {
+        let admission = async {
+            let work = match expensive_work(op, UNCOUNTED) {
+                Some(units) => Box::pin(self.wait_for_work(flow, identity, op, units, answered_by)).await,
+                None => None,
+            };
+            self.queues.admit(flow, work, bytes, answered_by).await
+        };
         let failure = async { Box::pin(self.upstream.read_points().next_failure()).await };
         tokio::select! {
             biased;
-            permit = self.queues.admit(flow, op, bytes, answered_by) => Ok(permit),
+            permit = admission => Ok(permit),
             status = failure, if matches!(answered_by, AnsweredBy::Cluster) => Err(status),
         }
+    }
+
+    /// Waits until the store may take on `op`, which weighs `units` if its ranges are large.
+    ///
+    /// If the queue has no room for that weight, the keys are counted first. Returns `None` if the operation then turns
+    /// out to be cheap.
+    async fn wait_for_work(
+        &self,
+        flow: &Flow,
+        identity: &UserIdentity,
+        op: &Op,
+        units: usize,
+        answered_by: AnsweredBy,
+    ) -> Option<Box<Permit>> {
+        let queue = self.queues.work_queue(op, answered_by);
+        if let Some(permit) = queue.acquire_many(flow, units).now_or_never() {
+            return Some(Box::new(permit));
+        }
+        let keys = self.keys_in_ranges(flow, identity, op).await.unwrap_or(UNCOUNTED);
+        let units = expensive_work(op, keys)?;
+        Some(Box::new(queue.acquire_many(flow, units).await))
+    }
+
+    /// Counts the keys in the ranges of `op`. Returns `None` if a count would not help, or if it fails.
+    ///
+    /// The count is made in the caller's name. Otherwise, the wait would reveal the size of a range that the caller may
+    /// not read.
+    async fn keys_in_ranges(&self, flow: &Flow, identity: &UserIdentity, op: &Op) -> Option<usize> {
+        let count = count_request(op)?;
+        let bytes = count.key.len() + count.range_end.len();
+        let has_own_state = self.upstream.offers_serializable_reads();
+        let answered_by = if has_own_state { AnsweredBy::OwnState } else { AnsweredBy::Cluster };
+        let permit = self.queues.admit(flow, None, bytes, answered_by).await;
+        let ticket = RequestTicket { identity: identity.clone(), bytes, permit: Some(Arc::new(permit)) };
+        // A BFT client would turn a plain range into a read of a fixed revision, which is expensive.
+        let txn = TxnRequest { success: vec![TxnOp::Range(count)], ..TxnRequest::default() };
+        let Ok((Response::Txn(txn), _)) = self.upstream.read_nearest(Op::Txn(txn), ticket).await else {
+            return None;
+        };
+        let [TxnOpResponse::Range(range)] = &txn.responses[..] else { return None };
+        usize::try_from(range.count).ok()
     }
 
     /// Answers a request that needs no login: for a login challenge, the auth status, or the current revision.

@@ -19,11 +19,11 @@ use consensusctl_core::Index;
 use consensusctl_kv::{AuthOp, AuthResponse, AuthResult, AuthStatus, Op, Response};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Status;
 
 use crate::admission::fair_queue::Permit;
-use crate::admission::work::expensive_work;
+use crate::admission::work::{UNCOUNTED, expensive_work};
 use crate::api::errors::{ExecuteResult, mismatch, stopped, store_error_of};
 
 /// The minimum time between the starts of two linearizable reads by [`ReadPoints`].
@@ -154,9 +154,10 @@ impl ReadPoints {
         rounds.wait_for(|rounds| rounds.ended >= wanted).await.map_err(|_| stopped())?.result.clone()
     }
 
-    /// Guards the `permit` of a call that is about to pass `op` on. The guard of a cheap operation does nothing.
+    /// Guards the `permit` of a call that is about to pass `op` on. The guard does nothing if the operation is cheap in
+    /// any store.
     pub(super) fn guard(&self, op: &Op, permit: Option<&Arc<Permit>>) -> PermitGuard<'_> {
-        PermitGuard { reader: &self.shared, permit: expensive_work(op).and(permit).cloned() }
+        PermitGuard { reader: &self.shared, permit: expensive_work(op, UNCOUNTED).and(permit).cloned() }
     }
 
     /// Waits until a read fails while a [`PermitGuard`] has left a permit behind, and returns the error. Starts no read.
@@ -237,7 +238,17 @@ impl SharedReader {
                 rounds.result = result;
                 rounds.arrived = Some(Instant::now());
             });
-            sleep_until(began + interval).await;
+            self.pause(began, interval).await;
+        }
+    }
+
+    /// Waits until `interval` has passed since `began`.
+    ///
+    /// A long pause ends early if a permit waits for the next read, because other calls may wait for that permit.
+    async fn pause(&self, began: Instant, interval: Duration) {
+        sleep_until(began + READ_POINT_INTERVAL).await;
+        while began.elapsed() < interval && self.unanswered().is_empty() {
+            sleep(READ_POINT_INTERVAL).await;
         }
     }
 

@@ -53,6 +53,14 @@ pub struct GatewayConfig {
     pub settings: ApiSettings,
 }
 
+impl GatewayConfig {
+    /// Whether the gateway's reads enter the log, as they do under BFT.
+    pub(crate) fn orders_reads(&self) -> bool {
+        // Only a gateway that signs its requests has an id.
+        self.id != NodeId::ZERO
+    }
+}
+
 /// Periodically fetches the cluster's members, and adds them to the nodes that the gateway uses.
 ///
 /// Does nothing if `cluster_id` is 0 (unknown). The gateway then uses only the addresses that it was given.
@@ -176,9 +184,7 @@ impl ReadPointSource for Forwarder {
     }
 
     fn interval_after(&self, point: &ReadPoint) -> Duration {
-        // Only a gateway that signs its requests has an id.
-        let orders_reads = self.config.id != NodeId::ZERO;
-        if orders_reads && point.auth.enabled { GUARDED_INTERVAL } else { READ_POINT_INTERVAL }
+        if self.config.orders_reads() && point.auth.enabled { GUARDED_INTERVAL } else { READ_POINT_INTERVAL }
     }
 }
 

@@ -120,8 +120,12 @@ impl Upstream for NodeUpstream {
     }
 
     async fn read(&self, op: Op, ticket: RequestTicket) -> ExecuteResult {
+        // A failed read leaves its permit behind. That starts a shared read, whose failure ends the waiting calls.
+        let guard = self.read_points.guard(&op, ticket.permit.as_ref());
         let node = self.node_holding(ticket.permit);
-        requests::read(&node, ticket.identity.credential, op).await
+        let answer = requests::read(&node, ticket.identity.credential, op).await;
+        guard.on_answer(&answer);
+        answer
     }
 
     async fn read_nearest(&self, op: Op, ticket: RequestTicket) -> ExecuteResult {
