@@ -102,6 +102,29 @@ fn transactions_with_small_ranges_enter_the_log_together() {
     }
 }
 
+/// A gateway's count needs the cluster, so here the disk is only slow.
+#[test]
+fn transactions_with_small_ranges_pass_a_gateway_together() {
+    const CALLS: usize = 200;
+    for protocol in ["raft", "pbft"] {
+        let lab = Lab::of(protocol, 1, Mode::Processes);
+        lab.start().ok();
+        let gateway = Gateway::start(&lab, &["--timeout", "60s"]);
+        let fsyncs = || metric(&lab.address(1), "etcd_disk_wal_fsync_duration_seconds_count");
+        lab.run(&["disk", "1", "--slow", "200ms"]).ok();
+
+        let before = fsyncs();
+        tokio::runtime::Runtime::new().unwrap().block_on(async {
+            let client = KvClient::new(connect(&gateway.address));
+            let call = async || client.clone().txn(put_and(first_key())).await.unwrap();
+            join_all((0..CALLS).map(|_| call())).await;
+        });
+        let needed = fsyncs() - before;
+        let needed_by_large_scans = CALLS / MAX_SCANS as usize;
+        assert!(needed < needed_by_large_scans, "{CALLS} transactions took {needed} fsyncs on {protocol}");
+    }
+}
+
 #[test]
 fn without_a_quorum_no_call_waits_for_ever_behind_unanswered_scans() {
     for protocol in ["raft", "pbft"] {
