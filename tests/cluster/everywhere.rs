@@ -357,7 +357,10 @@ cluster new new.toml --member 127.0.0.1:1"
         let is_named = |name: &&String| format!("{line} ").starts_with(*name);
         let name = names.iter().filter(is_named).max_by_key(|name| name.len()).unwrap();
         not_run.retain(|name| !is_named(name));
-        for document in serde_json::Deserializer::from_str(&site.ok(line)).into_iter() {
+        let results = site.ok(line);
+        // The output of `kv lock` is that of its program.
+        assert!(!results.is_empty() || name == "kv lock ", "`{line}` prints no JSON");
+        for document in serde_json::Deserializer::from_str(&results).into_iter() {
             add_fields(&format!("{name}$"), &document.unwrap_or_else(|_| panic!("{line}")), &mut found);
         }
     }

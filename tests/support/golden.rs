@@ -49,6 +49,10 @@ pub(crate) fn add_fields(path: &str, value: &Value, entries: &mut Entries) {
                 add_fields(&format!("{path}.{name}"), field, entries);
             }
         }
+        // A command's result may be a plain value, or a list of those.
+        _ if !path.contains('.') => {
+            entries.entry(path.to_owned()).or_default();
+        }
         _ => {}
     }
 }

@@ -44,7 +44,7 @@ impl NewClusterArgs {
         ))
     }
 
-    /// Starts a new cluster from the data in `backup`.
+    /// Starts a new cluster from the data in `backup`. With `--output json`, prints its status, as `cluster up` does.
     ///
     /// `before` is the protocol of the cluster that was backed up. It is used unless the arguments select another
     /// protocol.
@@ -67,10 +67,13 @@ impl NewClusterArgs {
         let boot =
             Boot { in_process: self.in_process, backup: Some((backup, bump)), ..boot(context, options)? };
         let name = boot.dir.name().to_owned();
-        if let UpOutcome::AlreadyRunning(_) = start(context, &boot).await? {
+        let UpOutcome::Started(mut cluster) = start(context, &boot).await? else {
             return Err(boot.refuse_existing().into());
-        }
+        };
         context.out.note(&format!("the cluster {name} is up with the data"));
+        if context.out.is_json() {
+            context.out.document(&cluster.status(true).await?)?;
+        }
         Ok(boot.dir)
     }
 }

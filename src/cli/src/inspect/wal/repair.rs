@@ -12,7 +12,7 @@ use consensusctl_wal::{
     Damage, Identity, Readable, RealDisk, WalError, cut_off, in_use, mark_spent, read_as_far_as_possible,
     verify,
 };
-use serde_json::json;
+use serde::Serialize;
 
 use super::render::renderer;
 use crate::shell::cluster_files::ClusterFiles;
@@ -34,6 +34,24 @@ pub(crate) struct RepairArgs {
     dry_run: bool,
 }
 
+/// The JSON of `wal repair`.
+#[derive(Serialize)]
+struct RepairReport<'a> {
+    dir: &'a Path,
+    /// The damage; `None` if the log is sound.
+    problem: Option<String>,
+    /// The position of the first record that a repair cuts off.
+    first_lost: Option<u64>,
+    readable: Vec<ReadableRecord>,
+}
+
+/// A record behind the damage, which can still be read.
+#[derive(Serialize)]
+struct ReadableRecord {
+    lsn: u64,
+    text: String,
+}
+
 pub(super) async fn run(context: &mut CliContext<'_>, args: &RepairArgs) -> CliResult {
     let id = args.id;
     let files = ClusterFiles::chosen(context)?;
@@ -44,6 +62,14 @@ pub(super) async fn run(context: &mut CliContext<'_>, args: &RepairArgs) -> CliR
     spinner.finish_and_clear();
     let Some(damage) = &found.damage else {
         context.out.note(&format!("the log of node {id} is not damaged; nothing was changed"));
+        if context.out.is_json() {
+            context.out.document(&RepairReport {
+                dir: &dir,
+                problem: None,
+                first_lost: None,
+                readable: Vec::new(),
+            })?;
+        }
         return Ok(());
     };
     show(context, &dir, &found, damage)?;
@@ -147,11 +173,14 @@ fn read(dir: &Path, start_empty: &str) -> CliResult<Readable> {
 fn show(context: &mut CliContext<'_>, dir: &Path, found: &Readable, damage: &Damage) -> CliResult {
     let render = renderer(&found.identity.protocol);
     if context.out.is_json() {
-        let record = |(lsn, bytes): &(consensusctl_core::Lsn, bytes::Bytes)| json!({ "lsn": lsn.0, "text": render(bytes) });
-        let readable: Vec<_> = damage.readable.iter().map(record).collect();
-        return context.out.document(&json!({
-            "dir": dir, "problem": damage.error.to_string(), "first_lost": damage.first_lost.0, "readable": readable,
-        }));
+        let records =
+            damage.readable.iter().map(|(lsn, bytes)| ReadableRecord { lsn: lsn.0, text: render(bytes) });
+        return context.out.document(&RepairReport {
+            dir,
+            problem: Some(damage.error.to_string()),
+            first_lost: Some(damage.first_lost.0),
+            readable: records.collect(),
+        });
     }
     context.out.line(&damage.error.to_string())?;
     context.out.line(&format!(
