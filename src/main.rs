@@ -28,9 +28,11 @@ const PURGE_DELAY_MS: c_int = 15;
 /// huge pages would take a quarter of a budget of 128 MiB.
 const TIGHT_BUDGET_BYTES: usize = 512 << 20;
 
-/// The size of the part of the heap that gets no huge pages, unless the budget is tight. A busy node with little
-/// data fits into it.
-const SMALL_HEAP_BYTES: usize = 128 << 20;
+/// The size of the part of the heap that gets no huge pages, unless the budget is tight.
+///
+/// A busy node with little data fits into it. Such a node uses about 60 MiB, but spreads them over more than 128 MiB of
+/// addresses.
+const SMALL_HEAP_BYTES: usize = 256 << 20;
 
 #[expect(unsafe_code, reason = "the allocator's crate does not wrap these functions")]
 unsafe extern "C" {
