@@ -3,7 +3,8 @@
 use bytes::Bytes;
 use consensusctl_core::{Decode as _, Proposal};
 use consensusctl_kv::{
-    Op, Payload, RangeRequest, Reply, Response, Store, TxnOp, TxnOpResponse, TxnRequest, TxnResponse,
+    Op, Payload, RangeRequest, RangeResponse, Reply, Response, Store, TxnOp, TxnOpResponse, TxnRequest,
+    TxnResponse,
 };
 
 pub(super) fn of_command(proposal: &Proposal, store: &Store) -> u64 {
@@ -16,7 +17,7 @@ pub(super) fn of_command(proposal: &Proposal, store: &Store) -> u64 {
 
 pub(super) fn of_read(reply: &Reply) -> u64 {
     match reply {
-        Ok(Response::Range(range)) => range.count as u64,
+        Ok(Response::Range(range)) => keys_scanned(range),
         Ok(Response::Txn(txn)) => keys_read(txn),
         _ => 0,
     }
@@ -66,9 +67,34 @@ fn keys_between(key: &Bytes, range_end: &Bytes, store: &Store) -> u64 {
 
 fn keys_read(txn: &TxnResponse) -> u64 {
     let of_each = txn.responses.iter().map(|response| match response {
-        TxnOpResponse::Range(range) => range.count as u64,
+        TxnOpResponse::Range(range) => keys_scanned(range),
         TxnOpResponse::Txn(nested) => keys_read(nested),
         TxnOpResponse::Put(_) | TxnOpResponse::DeleteRange(_) => 1,
     });
     of_each.sum()
+}
+
+/// A response without keys is taken for a count, which the index answers without a scan.
+const fn keys_scanned(range: &RangeResponse) -> u64 {
+    if range.kvs.is_empty() { 1 } else { range.count as u64 }
+}
+
+#[cfg(test)]
+mod tests {
+    use consensusctl_kv::{KeyRange, PutRequest};
+
+    use super::*;
+
+    #[test]
+    fn a_count_is_cheap_enough_for_the_apply_thread_but_a_listing_is_not() {
+        let mut store = Store::default();
+        for key in ["a", "b", "c"] {
+            store.execute(&Op::Put(PutRequest { key: key.into(), ..PutRequest::default() })).unwrap();
+        }
+        let KeyRange { key, range_end } = KeyRange::ALL;
+        let listing = RangeRequest { key, range_end, ..RangeRequest::default() };
+        let count = RangeRequest { count_only: true, ..listing.clone() };
+        assert_eq!(of_read(&store.peek(&Op::Range(listing))), 3);
+        assert_eq!(of_read(&store.peek(&Op::Range(count))), 1);
+    }
 }
