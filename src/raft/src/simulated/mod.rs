@@ -23,6 +23,14 @@ use crate::options::Options;
 use crate::server::Raft;
 use crate::storage::record::Record;
 
+/// Roughly the size of a log entry that the simulator's clients cause, in bytes.
+const TYPICAL_ENTRY_BYTES: usize = 256;
+
+/// How many typical entries fit into one `AppendEntries`.
+fn entries_per_message(options: &Options) -> usize {
+    options.max_append_entries.min(options.max_append_bytes.div_ceil(TYPICAL_ENTRY_BYTES))
+}
+
 impl Simulated for Raft {
     type InvariantChecker = RaftInvariants;
 
@@ -80,12 +88,14 @@ impl Simulated for Raft {
 
     // A follower takes one window of entries per sync. If that is less than the clients write, it never catches up.
     fn slowest_sync(options: &Options) -> u64 {
-        5_000 * (options.max_inflight_messages * options.max_append_entries) as u64
+        let by_count = options.max_inflight_messages * entries_per_message(options);
+        let by_size = options.max_inflight_bytes.div_ceil(TYPICAL_ENTRY_BYTES);
+        5_000 * by_count.min(by_size) as u64
     }
 
     // A leader reads one message at a time, and each read that outlasts its time slice waits for the next slice.
     fn slowest_read(options: &Options) -> u64 {
-        500 * options.max_append_entries as u64
+        500 * entries_per_message(options) as u64
     }
 
     fn small_options(rng: &mut Rng) -> Options {
