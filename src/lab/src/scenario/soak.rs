@@ -133,7 +133,7 @@ impl Usage {
         RESOURCES.iter().filter_map(growth).collect()
     }
 
-    /// The first leak or hanging call of a run that was asked to last for `duration`.
+    /// The hanging call, or else the leaks, of a run that was asked to last for `duration`.
     pub(super) fn failure(&self, duration: Duration, history: &History) -> Option<Failure> {
         let latencies = history.operations.iter().filter_map(|call| Some(call.completed? - call.invoked));
         let longest = Duration::from_micros(latencies.max().unwrap_or(0));
@@ -141,9 +141,11 @@ impl Usage {
             let expected = format!("each call ends within {HANGING_CALL:?}");
             return Some(Failure::new(expected, format!("one took {longest:.1?}")));
         }
-        let leak = self.growth().into_iter().find(|growth| growth.fraction() >= MAX_GROWTH)?;
+        let leaks = self.growth().into_iter().filter(|growth| growth.fraction() >= MAX_GROWTH);
+        let leaks: Vec<String> = leaks.map(|leak| leak.to_string()).collect();
         let expected = format!("nothing grows by {:.0} % over the second half", 100.0 * MAX_GROWTH);
-        (duration >= MIN_JUDGED_DURATION).then(|| Failure::new(expected, leak))
+        (duration >= MIN_JUDGED_DURATION && !leaks.is_empty())
+            .then(|| Failure::new(expected, leaks.join(", ")))
     }
 
     /// A chart of each resource, as HTML for the report.
