@@ -202,7 +202,8 @@ impl<K: Ord + Copy, V> Extend<(K, V)> for VecMap<K, V> {
 
 impl<K: Ord + Copy, V> FromIterator<(K, V)> for VecMap<K, V> {
     fn from_iter<I: IntoIterator<Item = (K, V)>>(entries: I) -> Self {
-        let mut map = Self::new();
+        let entries = entries.into_iter();
+        let mut map = Self(Vec::with_capacity(entries.size_hint().0));
         map.extend(entries);
         map
     }
