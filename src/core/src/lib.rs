@@ -171,6 +171,7 @@ pub use byzantine::evidence::{
 pub use codec::{Decode, DecodeError, Encode, Reader, Tagged, put_bytes};
 pub use keys::{BadKey, KeyChanges, KeyUses, Keys, PublicKey, Scheme, SecretKey, Signature, unhex};
 pub use machine::{SimpleStateMachine, State, StateMachine, UnknownCommand};
+pub use membership::configuration::diff::ConfigurationDiff;
 pub use membership::configuration::{
     Configuration, Goal, Member, MemberRole, MemberSpec, MembershipChange, MembershipError, Observed, Tally,
 };

@@ -97,6 +97,7 @@ pub(crate) fn record(record: &Record) -> String {
         Record::Evidence { statement, .. } => format!("evidence {}", self::statement(statement)),
         Record::Decision { sequence, commits, .. } => format!("COMMITs for {sequence}: {}", commits.len()),
         Record::Members(next) => format!("members {}", members(std::slice::from_ref(next))),
+        Record::MembersCopy(link) => format!("copy of the members after {}", link.index()),
     }
 }
 

@@ -12,6 +12,7 @@ use proptest::prelude::*;
 use super::evidence::{Evidence, SignedStatement};
 use crate::message::samples::message;
 use crate::message::*;
+use crate::proof::ChainLink;
 use crate::state::record::Record;
 
 proptest! {
@@ -138,8 +139,10 @@ fn the_encoding_is_pinned() {
         Record::ViewChange(view_change),
         Record::NewView(new_view),
         Record::Evidence { statement: statements[2].clone(), more: true },
-        Record::Members(config_certificate),
+        Record::Members(config_certificate.clone()),
     ];
     let digests = [encoding_digest(&statements), encoding_digest(&messages), encoding_digest(&records)];
     assert_eq!(digests, ["154e643ab838e113", "7f46fa2cf8fe30ad", "48e7afb6e6686d58"]);
+    let copy = Record::MembersCopy(ChainLink::new(None, &config_certificate));
+    assert_eq!(encoding_digest(&[copy]), "181ab6e3240ea31a");
 }

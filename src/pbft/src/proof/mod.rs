@@ -9,7 +9,7 @@ mod verified;
 
 pub(crate) use certificate::{Validated, are_distinct_members, check_pre_prepare, check_slot, require};
 pub(crate) use configuration::{
-    ConfigurationChain, VerifiedConfiguration, digest_of, encode_chain, extend_history,
+    ChainLink, ConfigurationChain, VerifiedConfiguration, digest_of, encode_chain, extend_history,
 };
 pub(crate) use quorum::Quorum;
 pub use signing::Signer;

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use consensusctl_core::{ClientSetup, Committed, Configuration, Lsn, RecoverError, Recovered, Setup};
+use consensusctl_core::{ClientSetup, Committed, Configuration, Index, Lsn, RecoverError, Recovered, Setup};
 
 use super::Replica;
 use crate::client::Client;
@@ -16,7 +16,7 @@ use crate::message::{
     Stable, View, ViewChange,
 };
 use crate::options::Options;
-use crate::proof::ConfigurationChain;
+use crate::proof::{ChainLink, ConfigurationChain};
 use crate::state::checkpoints::Checkpoints;
 use crate::state::context::{Position, ReplicaContext};
 use crate::state::disk::ReplicaDisk;
@@ -51,8 +51,10 @@ pub(super) struct LogReplay {
     /// The first half of a two-record piece of evidence, while the second record is still to be read. A crash may have
     /// lost the second record.
     half: Option<SignedStatement>,
-    /// The configuration certificates found in the log, each paired with the number of its record.
-    pub(super) certificates: Vec<(ConfigurationCertificate, Lsn)>,
+    /// The configurations found in the log, each with the number of its first record.
+    ///
+    /// They are ordered by index, because a truncated log may have a recent change ahead of the copies of older ones.
+    links: BTreeMap<Index, (ChainLink, Lsn)>,
 }
 
 impl LogReplay {
@@ -110,9 +112,28 @@ impl LogReplay {
                 self.new_view = Some((new_view, lsn));
             }
             Record::Evidence { statement, more } => self.read_evidence(half, statement, more),
-            Record::Members(certificate) => self.certificates.push((certificate, lsn)),
+            Record::Members(certificate) => self.read_link(ChainLink::new(None, &certificate), lsn),
+            Record::MembersCopy(link) => self.read_link(link, lsn),
         }
         Ok(())
+    }
+
+    /// Keeps a configuration. Originals are kept as links too, so that they can be mixed with copies.
+    fn read_link(&mut self, link: ChainLink, lsn: Lsn) {
+        self.links.entry(link.index()).or_insert((link, lsn));
+    }
+
+    /// The log's configuration certificates in order, each with the number of its record. They are not verified.
+    ///
+    /// Ends where a configuration is missing. Only a log that was cut off by a repair can lack one, and its replica then
+    /// learns the rest from the others.
+    pub(super) fn certificates(&self) -> impl Iterator<Item = (ConfigurationCertificate, Lsn)> {
+        let mut before = Arc::default();
+        self.links.values().map_while(move |(link, lsn)| {
+            let certificate = link.certificate(&before)?;
+            before = Arc::clone(&certificate.configuration);
+            Some((certificate, *lsn))
+        })
     }
 
     /// Executes the decided slots below the newest stable checkpoint read so far, and drops them from memory.
@@ -170,10 +191,8 @@ impl LogReplay {
     /// Also discards each slot's votes from configurations that had ended before that slot.
     fn members(&mut self, bootstrap: ConfigurationChain) -> (ConfigurationChain, Lsn) {
         let mut began = Lsn::ZERO;
-        // The records are written again before the log is truncated, so it may begin with a later change than the
-        // first.
-        self.certificates.sort_by_key(|(certificate, _)| certificate.configuration.index);
-        for (certificate, lsn) in std::mem::take(&mut self.certificates) {
+        let certificates: Vec<_> = self.certificates().collect();
+        for (certificate, lsn) in certificates {
             if certificate.configuration.index > bootstrap.latest().configuration.index {
                 // The crash may have come before the checkpoint got a record of its own.
                 if certificate.stable.sequence() > self.stable.sequence() {

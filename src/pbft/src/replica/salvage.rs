@@ -19,12 +19,14 @@
 use std::cmp::Reverse;
 
 use consensusctl_core::{
-    Committed, Configuration, Digest, Incomplete, RecoverError, Remains, Salvaged, Tally, TrustedCluster,
+    Committed, Configuration, Digest, Incomplete, PublicKey, RecoverError, Remains, Salvaged, Tally,
+    TrustedCluster,
 };
 
 use super::recover::LogReplay;
-use crate::message::{Batch, ConfigurationCertificate, Prepared, Sequence, Stable};
-use crate::proof::{ConfigurationChain, VerifiedConfiguration, encode_chain};
+use crate::message::{Batch, ConfigurationCertificate, Prepared, Sequence, Stable, config_certificate_size};
+use crate::options::MAX_DECODED_BYTES;
+use crate::proof::{ConfigurationChain, VerifiedConfiguration};
 use crate::state::ordering::{Slot, committed};
 use crate::state::record::Record;
 
@@ -35,13 +37,29 @@ struct SalvagedLog {
 }
 
 impl SalvagedLog {
-    /// The log's configuration certificates, in order. Each may have been written several times.
-    fn chain(&self) -> Vec<ConfigurationCertificate> {
-        let mut chain: Vec<_> = self.replay.certificates.iter().map(|(next, _)| next.clone()).collect();
-        chain.sort_by_key(|next| next.configuration.index);
-        chain.dedup_by_key(|next| next.configuration.index);
-        chain
+    /// The chain of configurations that the log proves. `None` if a certificate is invalid, or the chain is too large.
+    ///
+    /// A replica that once was the only voter can sign any number of configurations, and short links can stand for large
+    /// ones. So the chain may take no more memory than one that arrives in a message.
+    fn chain(&self, trusted: &TrustedCluster) -> Option<ConfigurationChain> {
+        let mut bytes = 0;
+        let certificates = self.replay.certificates().map(|(certificate, _)| {
+            bytes += memory_of(&certificate);
+            if bytes <= MAX_DECODED_BYTES {
+                Ok(certificate)
+            } else {
+                Err("the chain is too large".to_owned())
+            }
+        });
+        ConfigurationChain::proven_by(trusted, certificates).ok()
     }
+}
+
+/// The approximate number of bytes that a certificate takes in memory.
+fn memory_of(certificate: &ConfigurationCertificate) -> usize {
+    let configuration = &certificate.configuration;
+    let keys = configuration.members().count() + configuration.keys.len();
+    config_certificate_size(certificate) + keys * size_of::<PublicKey>()
 }
 
 /// The logs salvaged from a cluster's replicas, excluding any log that contradicts itself.
@@ -75,9 +93,7 @@ pub(crate) fn salvage(
 
 impl<'a> Logs<'a> {
     fn new(trusted: &TrustedCluster, all: Vec<&'a SalvagedLog>) -> Self {
-        let chains = all
-            .iter()
-            .filter_map(|log| ConfigurationChain::proven(trusted, &encode_chain(&log.chain())).ok());
+        let chains = all.iter().filter_map(|log| log.chain(trusted));
         let admitted = chains.filter(|chain| chain.admits(&chain.latest()));
         let proven = admitted.max_by_key(|chain| chain.latest().after()).unwrap_or_else(|| {
             let bootstrap = Configuration::without_addresses(trusted.members.iter().copied());

@@ -7,6 +7,7 @@ use consensusctl_core::{Index, Lsn, Outcome, Recovered, RequestId, RequestStatus
 
 use super::*;
 use crate::message::{ReadReport, ReadRound, Stable, Status};
+use crate::proof::ChainLink;
 use crate::state::record::Record;
 use crate::state::tests::{DIGEST, at, batch, decided, receivers, setup, status};
 use crate::testing::{CLIENT, Signers};
@@ -177,5 +178,20 @@ fn a_full_pool_is_blamed_on_the_client_and_not_on_the_replica_that_relays() {
         replica.ctx.options.max_pending_requests = 0;
         let handled = replica.on_request(NodeId(from), Signers::new(4).request([1]), &mut Out::default());
         assert_eq!(handled.is_err(), is_blamed);
+    }
+}
+
+#[test]
+fn recovery_reads_configurations_in_any_order_up_to_a_gap() {
+    let signers = Signers::new(6);
+    let first = signers.config_certificate([1, 2, 3], &[2, 3, 4, 5], Sequence(8));
+    let second = signers.config_certificate_after(8, [2, 3, 5], &[3, 4, 5, 6], Sequence(20));
+    let first_copy = Record::MembersCopy(ChainLink::new(None, &first));
+    let second_copy = Record::MembersCopy(ChainLink::new(Some(&first.configuration), &second));
+    // The log was truncated in the middle of one series of copies.
+    let replica = recover(3, vec![second_copy.clone(), first_copy, second_copy.clone()]);
+    assert_eq!(replica.context().configurations.later_than(Sequence::ZERO), [first, second.clone()]);
+    for after_gap in [second_copy, Record::Members(second)] {
+        assert_eq!(recover(3, vec![after_gap]).membership_changes(), []);
     }
 }

@@ -6,9 +6,11 @@ use consensusctl_core::simulation::{CheckResult, Violation};
 use consensusctl_core::text::joined;
 use consensusctl_core::{Configuration, Digest, NodeId, VecMap};
 
-use super::promises::{Promise, Promises};
+use super::promises::{Promise, Promises, fingerprint};
 use super::voter_sets::VoterSets;
-use crate::message::{Commit, NewView, Prepared, Sequence, Signed, Stable, View, ViewChange};
+use crate::message::{
+    Commit, ConfigurationCertificate, NewView, Prepared, Sequence, Signed, Stable, View, ViewChange,
+};
 
 /// Checks the certificates seen in a simulation, and tracks which batches must survive view changes.
 #[derive(Debug)]
@@ -22,6 +24,8 @@ pub(super) struct Certificates {
     /// By slot, the view and digest of the batch that all later views must keep. A batch is locked once every possible
     /// quorum includes an honest replica with its prepared certificate on disk.
     locked: VecMap<Sequence, (View, Digest)>,
+    /// The fingerprints of the configuration certificates that honest replicas have logged.
+    adopted: BTreeSet<u64>,
 }
 
 impl Certificates {
@@ -32,6 +36,7 @@ impl Certificates {
             prepared: VecMap::new(),
             holders: BTreeMap::new(),
             locked: VecMap::new(),
+            adopted: BTreeSet::new(),
         }
     }
 
@@ -119,10 +124,22 @@ impl Certificates {
         }
     }
 
-    /// Checks that `changes`, the membership changes that a replica has recovered at a restart, have no gaps.
+    /// Records that a replica has logged the certificate of a new configuration.
+    pub(super) fn adopted(&mut self, certificate: &ConfigurationCertificate) {
+        self.adopted.insert(fingerprint(certificate));
+    }
+
+    /// Checks that `chain`, the certificates that a replica has recovered at a restart, is unaltered and has no gaps.
     ///
     /// The replica needs the unbroken sequence to prove its configuration to others.
-    pub(super) fn restarted(&self, node: NodeId, changes: &[Sequence]) -> CheckResult {
+    pub(super) fn restarted(&self, node: NodeId, chain: &[ConfigurationCertificate]) -> CheckResult {
+        if let Some(altered) = chain.iter().find(|next| !self.adopted.contains(&fingerprint(*next))) {
+            let at = altered.configuration.index;
+            let detail =
+                format!("node {node} restarts with a membership change at {at} that no replica has logged");
+            return Err(Violation::new("generations-survive", detail));
+        }
+        let changes: Vec<Sequence> = chain.iter().map(|next| next.stable.sequence()).collect();
         let mut earlier = changes.iter().map(|change| self.voter_sets.ordering(*change));
         let Some(lost) = earlier.find(|change| *change > Sequence::ZERO && !changes.contains(change)) else {
             return Ok(());

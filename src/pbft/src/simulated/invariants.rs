@@ -76,10 +76,14 @@ impl PbftInvariants {
             }
             Record::Members(next) => {
                 self.entered.insert(View::first_after(next.stable.sequence()));
+                self.certificates.adopted(next);
                 Ok(())
             }
             Record::Decision { commits, .. } => self.certificates.decision(node, commits),
-            Record::PrePrepare { .. } | Record::Checkpoint(_) | Record::Evidence { .. } => Ok(()),
+            Record::PrePrepare { .. }
+            | Record::Checkpoint(_)
+            | Record::Evidence { .. }
+            | Record::MembersCopy(_) => Ok(()),
         }
     }
 }
@@ -277,7 +281,8 @@ impl InvariantChecker<Pbft> for PbftInvariants {
         if self.beyond_fault_model {
             return Ok(());
         }
-        self.certificates.restarted(node, &replica.replica().membership_changes())?;
+        let chain = replica.replica().context().configurations.later_than(Sequence::ZERO);
+        self.certificates.restarted(node, &chain)?;
         void_votes_are_forgotten(node, replica.replica())?;
         let first = view.config_index();
         let stable = replica.replica().low_water_mark();

@@ -243,7 +243,9 @@ impl Simulated for Pbft {
 
     fn lasting_subject(record: &Record) -> Option<&'static str> {
         match record {
-            Record::ViewChange(_) | Record::NewView(_) | Record::Members(_) => Some("view"),
+            Record::ViewChange(_) | Record::NewView(_) | Record::Members(_) | Record::MembersCopy(_) => {
+                Some("view")
+            }
             Record::Stable(_) => Some("stable checkpoint"),
             _ => None,
         }

@@ -34,7 +34,8 @@ pub(super) enum Promise {
 }
 
 impl Promise {
-    /// The promise in a record. `None` for evidence and COMMITs, which are about other replicas.
+    /// The promise in a record. `None` for evidence and COMMITs, which are about other replicas, and for copies of
+    /// configurations.
     pub(super) fn of(record: &Record) -> Option<Self> {
         Some(match record {
             Record::PrePrepare { pre_prepare, .. } => Self::accepted(&pre_prepare.body),
@@ -49,7 +50,7 @@ impl Promise {
             Record::Members(next) => {
                 Self::Members(View::first_after(next.stable.sequence()), fingerprint(&next.configuration))
             }
-            Record::Evidence { .. } | Record::Decision { .. } => return None,
+            Record::Evidence { .. } | Record::Decision { .. } | Record::MembersCopy(_) => return None,
         })
     }
 
@@ -151,7 +152,7 @@ fn promise_in(message: &Message, node: NodeId) -> Option<Promise> {
 }
 
 /// A hash of a statement. Different statements almost certainly have different fingerprints.
-fn fingerprint(body: &impl Encode) -> u64 {
+pub(super) fn fingerprint(body: &impl Encode) -> u64 {
     let mut fingerprint = Fingerprint::default();
     fingerprint.bytes(&body.to_bytes());
     fingerprint.value()

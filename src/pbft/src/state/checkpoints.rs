@@ -307,8 +307,8 @@ impl Checkpoints {
     /// Appends the configuration certificates, the stable checkpoint and this replica's later CHECKPOINTs to the log
     /// again, so that they survive its truncation.
     pub(crate) fn write_again(&self, ctx: &mut ReplicaContext, out: &mut Out) {
-        for certificate in ctx.configurations.later_than(Sequence::ZERO) {
-            ctx.write_again(Record::Members(certificate), out);
+        for link in ctx.configurations.links() {
+            ctx.write_again(Record::MembersCopy(link), out);
         }
         if self.low_water_mark() > Sequence::ZERO {
             ctx.write_again(Record::Stable(self.stable.clone()), out);

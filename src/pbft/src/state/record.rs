@@ -10,6 +10,7 @@ use crate::message::{
     SignedStatement, Stable, ViewChange, config_certificate_size, new_view_size, statement_size,
     view_change_size,
 };
+use crate::proof::ChainLink;
 
 /// A record of the log on disk.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -54,6 +55,8 @@ pub enum Record {
         /// from the log.
         configuration: Option<Configuration>,
     },
+    /// A compact copy of an earlier [`Members`](Self::Members) record, which lets the log delete that record.
+    MembersCopy(ChainLink),
 }
 
 impl Record {
@@ -68,7 +71,8 @@ impl Record {
             | Self::ViewChange(_)
             | Self::NewView(_)
             | Self::Evidence { .. }
-            | Self::Members(_) => None,
+            | Self::Members(_)
+            | Self::MembersCopy(_) => None,
         }
     }
 
@@ -99,6 +103,7 @@ impl Record {
                 Self::NewView(new_view) => new_view_size(&new_view.body),
                 Self::Evidence { statement, .. } => statement_size(statement),
                 Self::Members(certificate) => config_certificate_size(certificate),
+                Self::MembersCopy(link) => link.size(),
             }
     }
 }

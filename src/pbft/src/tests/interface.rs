@@ -9,6 +9,7 @@ use consensusctl_core::{
 
 use super::cluster::Cluster;
 use crate::message::{Batch, Evidence, Message, Sequence, SignedStatement, View};
+use crate::proof::ChainLink;
 use crate::state::record::Record;
 use crate::testing::{CLUSTER, Signers, assert_golden};
 use crate::{Options, Pbft, describe};
@@ -45,6 +46,7 @@ fn golden_description_of_each_record() {
     let pre_prepare = prepared.pre_prepare;
     let stable = signers.stable(Sequence(8), DIGEST);
     let view_change = signers.view_change(2, View(1), stable.clone(), vec![prepared.clone()]);
+    let members = signers.config_certificate([1, 2, 3], &[2, 3, 4], sequence);
     let records = [
         Record::PrePrepare { pre_prepare, batch: Some(Batch(vec![signers.request([1, 2])])) },
         Record::PrePrepare { pre_prepare, batch: None },
@@ -56,7 +58,8 @@ fn golden_description_of_each_record() {
         Record::ViewChange(view_change.clone()),
         Record::NewView(signers.new_view(View(1), vec![view_change])),
         Record::Evidence { statement: SignedStatement::PrePrepare(pre_prepare), more: false },
-        Record::Members(signers.config_certificate([1, 2, 3], &[2, 3, 4], sequence)),
+        Record::Members(members.clone()),
+        Record::MembersCopy(ChainLink::new(None, &members)),
     ];
     let listed = |record| Pbft::show_record(record, |command| command.escape_ascii().to_string());
     let mut lines: Vec<_> =

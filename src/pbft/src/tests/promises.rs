@@ -43,7 +43,8 @@ impl Promises {
             | Record::Decision { .. }
             | Record::Stable(_)
             | Record::Evidence { .. }
-            | Record::Members(_) => {}
+            | Record::Members(_)
+            | Record::MembersCopy(_) => {}
         }
     }
 

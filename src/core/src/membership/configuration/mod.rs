@@ -31,6 +31,7 @@
 //!
 //! [`next`]: Configuration::next
 
+pub(crate) mod diff;
 mod encoding;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -196,3 +196,27 @@ fn the_encoding_is_pinned() {
     ];
     assert_eq!(digests, ["5fd64844e239e0ca", "ea64afab6d4afda7", "0dba2952a72c73f0", "7381b2884e0602a0"]);
 }
+
+#[test]
+fn a_diff_leads_from_any_configuration_to_any_other() {
+    let key = |seed| Some(SecretKey::from_seed(Scheme::Ed25519, [seed; 32]).public());
+    let change = |base: &Configuration, ids: &[u64], keys: &[(u64, Option<PublicKey>)]| {
+        let members = ids.iter().map(|id| (NodeId(*id), MemberSpec::new(address(*id), *id < 5))).collect();
+        let keys = keys.iter().map(|(id, key)| (NodeId(*id), *key)).collect();
+        base.after(
+            &MembershipChange { keys, ..MembershipChange::new(base.index, members) },
+            base.index.next(),
+        )
+    };
+    let first = bootstrap(&[1, 2, 3]);
+    let grown = change(&first, &[1, 2, 3, 4, 5], &[(100, key(1))]);
+    let shrunk = change(&grown, &[2, 4, 5], &[(100, None), (101, key(2))]);
+    let joint = voters(&first, &[1, 2]);
+    let all = [Configuration::default(), first, grown, shrunk, joint];
+    for base in &all {
+        for configuration in &all {
+            let encoded = diff::ConfigurationDiff::between(base, configuration).to_bytes();
+            assert_eq!(diff::ConfigurationDiff::from_bytes(encoded).unwrap().apply(base), *configuration);
+        }
+    }
+}

@@ -10,6 +10,8 @@
 //! Only the keys of that configuration count. So the keys of former members are void for everything that is decided
 //! later.
 
+mod link;
+
 use std::sync::{Arc, PoisonError, RwLock};
 
 use bytes::{Bytes, BytesMut};
@@ -18,6 +20,7 @@ use consensusctl_core::{
     Sha256, TrustedCheckpoint, TrustedCluster,
 };
 
+pub(crate) use self::link::ChainLink;
 use super::certificate::{Validated, require};
 use super::quorum::Quorum;
 use super::signing::Verifier;
@@ -148,26 +151,38 @@ impl ConfigurationChain {
         Self { cluster_id, keys, known: Arc::new(RwLock::new(vec![bootstrap])), trusted }
     }
 
-    /// Builds a verified chain from the bootstrap members in `trusted` and the encoded configurations in `later`.
+    /// Like [`proven_by`](Self::proven_by), for certificates that [`encode_chain`] has encoded.
+    pub(crate) fn proven(trusted: &TrustedCluster, later: &Bytes) -> Result<Self, String> {
+        let mut reader = Reader::within(later.clone(), MAX_DECODED_BYTES);
+        let decode = || {
+            let has_more = reader.remaining() > 0;
+            has_more.then(|| ConfigurationCertificate::decode(&mut reader).map_err(|error| error.to_string()))
+        };
+        Self::proven_by(trusted, std::iter::from_fn(decode))
+    }
+
+    /// Builds a verified chain from the bootstrap members in `trusted` and the certificates in `later`. Reads no further
+    /// than to the first error or invalid certificate.
     ///
     /// Each configuration must be certified by its predecessor, which must tolerate at least the `min_faults` of the
     /// trusted checkpoint. If the chain contains the configuration named by that checkpoint, earlier configurations are
     /// exempt from `min_faults`.
     ///
     /// The chain need not reach the trusted checkpoint, because it may come from an old backup.
-    pub(crate) fn proven(trusted: &TrustedCluster, later: &Bytes) -> Result<Self, String> {
+    pub(crate) fn proven_by(
+        trusted: &TrustedCluster,
+        later: impl Iterator<Item = Result<ConfigurationCertificate, String>>,
+    ) -> Result<Self, String> {
         let bootstrap = Configuration::without_addresses(trusted.members.iter().copied());
         let configurations = Self::new(trusted.cluster_id, bootstrap, trusted.keys.clone());
         let TrustedCheckpoint { index: trusted_index, min_faults, .. } = configurations.trusted();
-        let mut reader = Reader::within(later.clone(), MAX_DECODED_BYTES);
         let mut weak_link = None;
-        while reader.remaining() > 0 {
-            let next = ConfigurationCertificate::decode(&mut reader).map_err(|error| error.to_string())?;
+        for next in later {
             let before = configurations.latest();
             if before.quorum.f() < min_faults {
                 weak_link = weak_link.or(Some(before.configuration.index));
             }
-            if configurations.check_and_add(next)?.configuration.index == trusted_index {
+            if configurations.check_and_add(next?)?.configuration.index == trusted_index {
                 weak_link = None;
             }
         }
@@ -245,6 +260,17 @@ impl ConfigurationChain {
             stable: verified.start.clone().unwrap_or_default(),
         };
         later.map(certificate).collect()
+    }
+
+    /// Returns all known configurations after the bootstrap configuration, each as a link to the one before it.
+    pub(crate) fn links(&self) -> Vec<ChainLink> {
+        let mut before = None;
+        let link = |certificate: ConfigurationCertificate| {
+            let link = ChainLink::new(before.as_deref(), &certificate);
+            before = Some(certificate.configuration);
+            link
+        };
+        self.later_than(Sequence::ZERO).into_iter().map(link).collect()
     }
 
     /// Checks that each configuration in the list is proved by the one before it, and that the list leads through the

@@ -196,3 +196,36 @@ fn a_long_history_holds_no_copies_of_keys_or_of_former_members() {
     assert!(std::ptr::eq(second.verifier.key(NodeId(2)).unwrap(), third.verifier.key(NodeId(2)).unwrap()));
     assert!(Arc::ptr_eq(&configurations.later_than(Sequence(8))[0].configuration, &third.configuration));
 }
+
+#[test]
+fn a_link_restores_its_certificate_and_does_not_grow_with_the_history() {
+    let signers = Signers::new(4);
+    let configurations = founded(&signers);
+    let spec = |id: u64| {
+        let key = Some(secret(id).public());
+        (NodeId(id), MemberSpec { address: format!("node-{id}.example.org:2380"), votes: id <= 4, key })
+    };
+    for learner in 200..400 {
+        let before = Arc::clone(&configurations.latest().configuration);
+        let change =
+            MembershipChange::new(before.index, FIRST.into_iter().chain([learner]).map(spec).collect());
+        let configuration = Arc::new(before.after(&change, Index(learner)));
+        let mut stable = signers.stable(Sequence(learner), Digest([7; 32]));
+        stable
+            .checkpoints
+            .iter_mut()
+            .for_each(|signed| signed.body.configuration = digest_of(&configuration));
+        configurations.add(ConfigurationCertificate { configuration, stable });
+    }
+    let links = configurations.links();
+    // The first link must not depend on the bootstrap members, whose addresses may change.
+    let mut before = Arc::new(Configuration::without_addresses([NodeId(9)]));
+    for (link, certificate) in links.iter().zip(configurations.later_than(Sequence::ZERO)) {
+        assert_eq!(link.certificate(&before).as_ref(), Some(&certificate));
+        before = certificate.configuration;
+    }
+    assert_eq!(links[1].certificate(&before), None, "the link follows another configuration");
+    let sizes: Vec<usize> = links.iter().map(|link| link.to_bytes().len()).collect();
+    assert_eq!(sizes[1..], [sizes[1]; 199]);
+    assert!(sizes[1] < 400, "a link takes {} bytes", sizes[1]);
+}

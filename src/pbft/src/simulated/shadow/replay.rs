@@ -68,6 +68,7 @@ impl Entry {
             Record::Members(next) => {
                 Self::Members(Members::of(&next.configuration), next.stable.digest().unwrap_or_default())
             }
+            Record::MembersCopy(link) => Self::Lasting(Lasting::Configuration(link.index().into())),
             Record::Checkpoint(signed) => Self::Lasting(Lasting::Checkpoint(signed.body.sequence)),
             Record::Evidence { statement, .. } => {
                 statement.signer().map_or(Self::Other, |accused| Self::Lasting(Lasting::Evidence(accused)))
