@@ -110,6 +110,19 @@ fn each_crate_has_all_that_its_package_needs() {
     }
 }
 
+/// `cargo package --workspace` also builds the crates that are never published.
+#[test]
+fn the_examples_and_test_crates_read_no_file_outside_their_packages() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let folders =
+        ["examples", "tests"].into_iter().flat_map(|parent| fs::read_dir(root.join(parent)).unwrap());
+    for folder in folders.map(|entry| entry.unwrap().path()) {
+        if folder.join("Cargo.toml").exists() && folder.join("src").exists() {
+            check_sources(&folder.join("src"), 1);
+        }
+    }
+}
+
 #[test]
 fn an_embedder_gets_neither_the_store_nor_opentelemetry_nor_the_command_line() {
     let arguments = "tree --offline --package consensusctl-embed --edges normal --prefix none".split(' ');

@@ -258,6 +258,6 @@ pub(crate) fn configuration(input: &[u8]) -> bool {
 pub(crate) fn configuration_seeds() -> Vec<Vec<u8>> {
     let defaults =
         [consensusctl_protocols::raft(), consensusctl_protocols::pbft()].map(ClusterConfig::defaults);
-    let example = include_str!("../../../cluster.toml").to_owned();
+    let example = include_str!("../cluster.toml").to_owned();
     defaults.iter().map(ClusterConfig::to_toml).chain([example]).map(String::into_bytes).collect()
 }
