@@ -10,7 +10,7 @@ use crate::message::{Checkpoint, ConfigurationCertificate, Signed, Stable};
 /// A configuration certificate without the parts that follow from the configuration before it.
 ///
 /// A replica keeps all configurations for good, and copies them whenever it truncates its log. In a cluster of four, a
-/// link takes about 300 bytes, of which two thirds are signatures.
+/// link takes about 360 bytes, of which more than half are signatures.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ChainLink {
     /// The configuration, as its differences from the previous one or from the empty configuration.
