@@ -135,9 +135,13 @@ impl Simulated for Pbft {
     // Here a checkpoint is taken every few slots, and each one is work for the snapshot store.
     const SLOW_PIECE_US: u64 = 20_000;
 
-    // A slot takes three syncs in a row.
+    // Lease holders and barriers do not wait for answers, and cause twelve commands a second on four replicas. The
+    // cluster needs twice that, because it must also serve its clients and make up for views that order nothing.
     fn slowest_sync(options: &Options) -> u64 {
-        20_000 * options.max_inflight_batches.max(1) * options.max_batch_requests as u64
+        const COMMANDS_PER_SECOND: u64 = 24;
+        const SYNCS_PER_SLOT: u64 = 3;
+        let commands_at_once = options.max_inflight_batches.max(1) * options.max_batch_requests as u64;
+        1_000_000 * commands_at_once / (COMMANDS_PER_SECOND * SYNCS_PER_SLOT)
     }
 
     // Those that wait, and those that were sent.
