@@ -53,8 +53,12 @@ enum Age {
 
 impl Replica {
     /// Switches to the next configuration, if `stable` is the checkpoint that ends the current one.
+    ///
+    /// After a repair of the log, the successor may come from a snapshot that is several changes ahead. The replica then
+    /// waits for its peers to send the changes in between.
     pub(super) fn follow_successor(&mut self, stable: &Stable, out: &mut Out) {
-        let ends = |next: &Configuration| stable.sequence() == next.index.into();
+        let current = self.ctx.configuration.index;
+        let ends = |next: &Configuration| next.previous == current && stable.sequence() == next.index.into();
         if let Some(next) = self.ctx.successor.as_ref().filter(|next| ends(next)) {
             let next = ConfigurationCertificate { configuration: Arc::clone(next), stable: stable.clone() };
             self.reconfigure(next, Age::Newest, out);

@@ -6,8 +6,10 @@ use bytes::Bytes;
 use consensusctl_core::{Index, Lsn, Outcome, Recovered, RequestId, RequestStatus, SnapshotSize};
 
 use super::*;
+use crate::check::Checker;
 use crate::message::{ReadReport, ReadRound, Stable, Status};
 use crate::proof::ChainLink;
+use crate::protocol::Pbft;
 use crate::state::record::Record;
 use crate::state::tests::{DIGEST, at, batch, decided, receivers, setup, status};
 use crate::testing::{CLIENT, Signers};
@@ -193,5 +195,39 @@ fn recovery_reads_configurations_in_any_order_up_to_a_gap() {
     assert_eq!(replica.context().configurations.later_than(Sequence::ZERO), [first, second.clone()]);
     for after_gap in [second_copy, Record::Members(second)] {
         assert_eq!(recover(3, vec![after_gap]).membership_changes(), []);
+    }
+}
+
+/// Hands `message` to the replica `to` through its checks, and returns what the replica does.
+fn deliver(to: &mut Replica, from: u64, message: Message) -> Out {
+    let checker = Checker::new(to.ctx.configurations.clone(), &to.ctx.options);
+    let checked = Checked::new::<Pbft>(&checker, NodeId(from), message).unwrap();
+    let mut out = Out::default();
+    to.on_message(NodeId(from), checked, &mut out);
+    out
+}
+
+#[test]
+fn a_replica_learns_the_configurations_of_a_gap_from_a_peer_and_skips_none() {
+    let signers = Signers::new(6);
+    let first = signers.config_certificate([1, 2, 3], &[2, 3, 4, 5], Sequence(8));
+    let second = signers.config_certificate_after(8, [2, 3, 4], &[3, 4, 5, 6], Sequence(20));
+    let mut peer = recover(4, vec![Record::Members(first.clone()), Record::Members(second.clone())]);
+    let mut log = vec![Record::MembersCopy(ChainLink::new(Some(&first.configuration), &second))];
+    let mut replica = recover(3, log.clone());
+
+    // The replica's snapshot has the second configuration, whose signers are also a quorum of the bootstrap members.
+    replica.ctx.successor = Some(second.configuration.clone());
+    replica.follow_successor(&second.stable, &mut Out::default());
+    assert_eq!(replica.membership_changes(), []);
+
+    let report = signers.signer(4).sign(Status { view: peer.view(), ..status(4, 20) });
+    let fetch = deliver(&mut replica, 4, Message::Status(report)).messages.remove(0).message;
+    let members = deliver(&mut peer, 3, fetch).messages.remove(0).message;
+    let written = deliver(&mut replica, 4, members).records;
+    log.extend(written.into_iter().map(|(_, record)| record));
+    for replica in [replica, recover(3, log)] {
+        assert_eq!(replica.ctx.configurations.later_than(Sequence::ZERO), [first.clone(), second.clone()]);
+        assert_eq!(replica.view(), peer.view());
     }
 }
