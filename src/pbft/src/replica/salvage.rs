@@ -57,9 +57,11 @@ impl SalvagedLog {
 
 /// The approximate number of bytes that a certificate takes in memory.
 fn memory_of(certificate: &ConfigurationCertificate) -> usize {
+    // Even a configuration of one member has maps, which allocate room for several entries at once.
+    const FIXED_BYTES: usize = 4096;
     let configuration = &certificate.configuration;
     let keys = configuration.members().count() + configuration.keys.len();
-    config_certificate_size(certificate) + keys * size_of::<PublicKey>()
+    FIXED_BYTES + config_certificate_size(certificate) + keys * size_of::<PublicKey>()
 }
 
 /// The logs salvaged from a cluster's replicas, excluding any log that contradicts itself.

@@ -1,12 +1,14 @@
 //! Disaster recovery from the logs of four replicas.
 
 use consensusctl_core::{
-    DataId, Digest, DisasterRecovery as _, Epoch, Incomplete, Index, Keys, Lsn, NodeId, Remains, Salvaged,
-    SnapshotMeta, Tally, TrustedCheckpoint, TrustedCluster,
+    Configuration, DataId, Digest, DisasterRecovery as _, Epoch, Incomplete, Index, Keys, Lsn, NodeId,
+    PublicKey, Remains, Salvaged, SnapshotMeta, Tally, TrustedCheckpoint, TrustedCluster,
 };
 
 use super::cluster::{sequence, view};
 use crate::message::{Batch, View};
+use crate::options::MAX_DECODED_BYTES;
+use crate::proof::ChainLink;
 use crate::protocol::Pbft;
 use crate::state::record::Record;
 use crate::testing::{CLUSTER, Signers};
@@ -156,4 +158,25 @@ fn the_members_in_a_snapshot_do_not_make_it_complete() {
     };
     let salvaged = salvage(vec![Remains { snapshot: Some(meta), ..log(1, &[]) }]);
     assert_eq!(salvaged.incomplete, Some(Incomplete::NoQuorum(Tally { agree: 1, needed: 3, voters: 4 })));
+}
+
+#[test]
+fn a_chain_that_takes_too_much_memory_is_ignored() {
+    const ENCODED_KEY_BYTES: usize = 42;
+    let signers = Signers::new(4);
+    // Each configuration inherits these revoked keys, and so takes a hundredth of the limit.
+    let revoked = (MAX_DECODED_BYTES / 100 / (ENCODED_KEY_BYTES + size_of::<PublicKey>())) as u64;
+    let mut before = Configuration::default();
+    before.keys = (2000..2000 + revoked).map(|id| (NodeId(id), None)).collect();
+    let mut links = Vec::new();
+    for slot in 1..=105 {
+        let next = signers.config_certificate_of(&before, [1, 2, 3], &[1, 2, 3, 4], sequence(slot));
+        links.push(Record::MembersCopy(ChainLink::new((slot > 1).then_some(&before), &next)));
+        before = Configuration::clone(&next.configuration);
+    }
+    // A chain that counts proves that the cluster got further than the first log.
+    for (count, incomplete) in [(95, Some(Incomplete::After(Index::ZERO))), (105, None)] {
+        let logs = vec![log(1, &[]), log(2, &[links[..count].to_vec()]), log(3, &[])];
+        assert_eq!(salvage(logs).incomplete, incomplete, "{count} links");
+    }
 }

@@ -210,6 +210,10 @@ impl ConfigurationChain {
         known.iter().rev().find(|verified| wanted(verified)).cloned()
     }
 
+    fn bootstrap(&self) -> Arc<VerifiedConfiguration> {
+        Arc::clone(&self.known.read().unwrap_or_else(PoisonError::into_inner)[0])
+    }
+
     /// The newest known configuration.
     pub(crate) fn latest(&self) -> Arc<VerifiedConfiguration> {
         self.find(|_| true).expect("the bootstrap members are always known")
@@ -308,9 +312,8 @@ impl ConfigurationChain {
     /// Appends a configuration to the chain and returns it. The caller must have verified the certificate `next`.
     pub(crate) fn add(&self, next: ConfigurationCertificate) -> Arc<VerifiedConfiguration> {
         let ConfigurationCertificate { configuration, stable } = next;
-        let bootstrap = self.find(|verified| verified.after() == Sequence::ZERO);
-        let bootstrap =
-            bootstrap.iter().flat_map(|bootstrap| bootstrap.configuration.ids()).map(|id| (id, None));
+        let bootstrap = self.bootstrap();
+        let bootstrap = bootstrap.configuration.ids().map(|id| (id, None));
         let members = configuration.members().map(|(id, member)| (id, member.key));
         let changes = bootstrap.chain(members).chain(configuration.keys.clone()).collect();
         let latest = self.latest();
