@@ -162,7 +162,7 @@ impl Cluster {
         }
         // A complete change may be repeated, but a mistyped replacement must not cost a member.
         let removes = edit.remove.iter().any(|id| self.description().members.contains_key(id));
-        if let Some(id) = edit.add.difference(&self.file.invited).next().filter(|_| removes) {
+        if removes && let Some(id) = edit.add.difference(&self.file.invited).next() {
             return invalid(format!(
                 "node {id} is a member already, so it can replace no other: get a new id from `Cluster::invite`"
             ));
@@ -181,7 +181,8 @@ impl Cluster {
         desired.members.retain(|id, _| !edit.remove.contains(id));
         for id in &edit.add {
             let address = now.get(*id).is_none().then(|| listed[id].address.clone());
-            desired.members.insert(*id, (address, true));
+            let votes = true;
+            desired.members.insert(*id, (address, votes));
         }
         desired.keep_unreplaced(&report, &edit.remove);
         if let Some(id) = desired.reused_id(&report) {
@@ -206,7 +207,8 @@ impl Cluster {
                 "clients rely on f = {promised}, for which {voters} members are too few: add a member in the same call"
             )));
         }
-        // Only former members are cut off. So an invited node first becomes a learner, at an address that is nowhere.
+        // Only former members are barred. To bar an invited node, add it as a learner at an unreachable address, and
+        // then remove it.
         for id in edit.remove.iter().filter(|id| now.get(**id).is_none() && !now.removed().contains(id)) {
             desired.members.insert(*id, (Some(format!("node-{id}.invalid:1")), false));
         }

@@ -201,9 +201,9 @@ fn recovery_reads_configurations_in_any_order_up_to_a_gap() {
 /// Hands `message` to the replica `to` through its checks, and returns what the replica does.
 fn deliver(to: &mut Replica, from: u64, message: Message) -> Out {
     let checker = Checker::new(to.ctx.configurations.clone(), &to.ctx.options);
-    let checked = Checked::new::<Pbft>(&checker, NodeId(from), message).unwrap();
+    let message = Checked::new::<Pbft>(&checker, NodeId(from), message).unwrap();
     let mut out = Out::default();
-    to.on_message(NodeId(from), checked, &mut out);
+    to.on_message(NodeId(from), message, &mut out);
     out
 }
 

@@ -8,17 +8,19 @@ use crate::{Decode, Encode, Index, NodeId, PublicKey};
 
 /// What distinguishes a configuration from an earlier one, its *base*.
 ///
-/// Each configuration repeats all members, keys and former ids. A series of diffs therefore grows only with the number
-/// of changes, while the series of whole configurations grows with the square of that number.
+/// Each configuration repeats all members, keys and former ids. So a series of whole configurations grows with the
+/// square of the number of changes. A series of diffs grows linearly.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ConfigurationDiff {
-    /// The index of the base; zero if the base is the empty configuration.
+    /// The index of the base. The empty and the bootstrap configuration both have the index zero, so the user of a diff
+    /// must know which of the two it takes as a base.
     pub base: Index,
     /// The index of the configuration that the diff describes.
     pub index: Index,
     /// That configuration's [`previous`](Configuration::previous) index.
     pub previous: Index,
     members: MapDiff<Member>,
+    /// As in a configuration, a client's key is `None` once it is revoked.
     keys: MapDiff<Option<PublicKey>>,
     /// The ids that only one of the two configurations lists as removed.
     toggled: BTreeSet<NodeId>,

@@ -17,7 +17,7 @@ pub struct ChainLink {
     ///
     /// The bootstrap configuration never serves as the base. Its addresses come from a file, and may have changed when the
     /// link is read.
-    configuration: ConfigurationDiff,
+    diff: ConfigurationDiff,
     /// The digest of the state with which the configuration begins.
     state: Digest,
     /// The signatures of the CHECKPOINTs, whose content follows from the other fields.
@@ -30,7 +30,7 @@ impl ChainLink {
         let empty = Configuration::default();
         let checkpoints = certificate.stable.checkpoints.iter();
         Self {
-            configuration: ConfigurationDiff::between(before.unwrap_or(&empty), &certificate.configuration),
+            diff: ConfigurationDiff::between(before.unwrap_or(&empty), &certificate.configuration),
             state: certificate.stable.digest().unwrap_or_default(),
             signatures: checkpoints.map(|signed| (signed.body.replica, signed.signature)).collect(),
         }
@@ -38,23 +38,24 @@ impl ChainLink {
 
     /// The index of the link's configuration.
     pub(crate) fn index(&self) -> Index {
-        self.configuration.index
+        self.diff.index
     }
 
     /// Restores the certificate, without verifying it. `None` if its configuration does not follow `before`.
     pub(crate) fn certificate(&self, before: &Configuration) -> Option<ConfigurationCertificate> {
-        if self.configuration.previous != before.index {
+        if self.diff.previous != before.index {
             return None;
         }
+        // A link that is complete by itself has the empty configuration as its base, whichever one precedes it.
         let empty = Configuration::default();
-        let base = if self.configuration.base == Index::ZERO { &empty } else { before };
-        let configuration = self.configuration.apply(base);
-        let digest = digest_of(&configuration);
+        let base = if self.diff.base == Index::ZERO { &empty } else { before };
+        let configuration = self.diff.apply(base);
+        let configuration_digest = digest_of(&configuration);
         let checkpoint = |&(replica, signature): &(NodeId, Signature)| Signed {
             body: Checkpoint {
                 sequence: self.index().into(),
                 digest: self.state,
-                configuration: digest,
+                configuration: configuration_digest,
                 replica,
             },
             signature,
@@ -65,6 +66,6 @@ impl ChainLink {
 
     /// The approximate size of the link's variable parts in bytes.
     pub(crate) fn size(&self) -> usize {
-        self.configuration.size() + size_of::<(NodeId, Signature)>() * self.signatures.len()
+        self.diff.size() + size_of::<(NodeId, Signature)>() * self.signatures.len()
     }
 }
