@@ -7,6 +7,7 @@
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "a command line")]
 
 pub mod program;
+#[cfg(test)]
 mod simulated;
 pub mod v1;
 pub mod v2;

@@ -1,4 +1,5 @@
-use consensusctl_embed::sim::{Rng, Simulated};
+use consensusctl_embed::Protocol;
+use consensusctl_embed::sim::{self, Rng, Simulated};
 
 use crate::v1::Query;
 use crate::v2::{Command, Queue};
@@ -15,4 +16,11 @@ impl Simulated for Queue {
     fn draw_query(_: &mut Rng) -> Query {
         Query::Length
     }
+}
+
+#[test]
+fn the_queue_passes_a_simulated_run() {
+    let seed = 1;
+    sim::run::<Queue>(Protocol::Raft, seed).unwrap();
+    sim::run::<Queue>(Protocol::Pbft, seed).unwrap();
 }

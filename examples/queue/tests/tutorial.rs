@@ -8,9 +8,6 @@ use std::io::{BufRead as _, BufReader};
 use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
 
-use consensusctl_embed::Protocol;
-use consensusctl_embed::sim;
-use queue::v2;
 use tempfile::TempDir;
 
 const OLD: &str = env!("CARGO_BIN_EXE_queue-1");
@@ -133,15 +130,12 @@ fn a_queue_on_pbft_is_restarted_repaired_and_upgraded() {
 #[test]
 fn the_tutorial_shows_the_whole_code() {
     let tutorial = include_str!("../../../docs/tutorials/state-machine.md");
-    for code in
-        [include_str!("../src/v1.rs"), include_str!("../src/v2.rs"), include_str!("../src/program.rs")]
-    {
+    for code in [
+        include_str!("../src/v1.rs"),
+        include_str!("../src/v2.rs"),
+        include_str!("../src/program.rs"),
+        include_str!("../src/simulated.rs"),
+    ] {
         assert!(tutorial.contains(code), "the tutorial lacks:\n{code}");
     }
-}
-
-#[test]
-fn the_queue_passes_a_simulated_run() {
-    sim::run::<v2::Queue>(Protocol::Raft, 1).unwrap();
-    sim::run::<v2::Queue>(Protocol::Pbft, 1).unwrap();
 }

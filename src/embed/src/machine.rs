@@ -16,6 +16,8 @@ use crate::encoding::{decode, decode_call, encode};
 pub const MAX_COMMAND_BYTES: usize = 1 << 20;
 
 /// The size limit of an encoded reply, in bytes.
+///
+/// Once the commands of one batch have caused 32 MiB of replies, the limit for the batch's other replies is 16 KiB.
 pub const MAX_REPLY_BYTES: usize = 1 << 20;
 
 /// A deterministic state machine. [`Default`] is the state before the first command.
