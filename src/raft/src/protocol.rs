@@ -264,11 +264,12 @@ impl Raft {
         server.on_receiving_timeout(out);
         if server.now >= server.clients.retry_deadline {
             server.clients.retry_deadline = server.now + server.options.retry_interval();
-            if !server.is_leader() {
-                server.retry_requests(out);
+            match self.leading() {
+                Some(mut leading) => leading.retry_own(out),
+                None => self.server.retry_requests(out),
             }
         }
-        server.reject_overdue(out);
+        self.server.reject_overdue(out);
     }
 
     /// Handles the log becoming durable up to `lsn`. The server's own vote and entries in these records now count

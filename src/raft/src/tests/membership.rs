@@ -42,6 +42,18 @@ fn a_change_is_refused_while_it_could_block_the_cluster() {
     }
 }
 
+/// The operator removes a leader that has just crashed, and calls the server that will succeed it.
+#[test]
+fn a_change_that_was_forwarded_to_a_crashed_leader_is_begun_by_the_next() {
+    let mut cluster = Cluster::led(3);
+    cluster.crash(1);
+    cluster.change_voters(2, &[2, 3]);
+    cluster.elect(2);
+    cluster.advance(1_500);
+    assert!(cluster.node(2).rejected.is_empty());
+    assert!(!cluster.raft(2).decided_configuration().is_voter(NodeId(1)));
+}
+
 #[test]
 fn a_new_server_abstains_until_it_has_caught_up() {
     let mut cluster = Cluster::led(3);
