@@ -10,7 +10,7 @@ use crate::error::CallError;
 use crate::machine::MAX_COMMAND_BYTES;
 use crate::pb::embedded_service_server::{EmbeddedService, EmbeddedServiceServer};
 use crate::pb::{self, execute_response};
-use crate::replicated::{Command, Replicated};
+use crate::replicated::{Command, Outcome, Replicated};
 
 /// The room for what a request has in addition to the user's call, in bytes.
 pub(crate) const ENVELOPE_BYTES: usize = 64;
@@ -56,6 +56,19 @@ impl Service {
         EmbeddedServiceServer::new(Self { node }).max_decoding_message_size(command_bytes + ENVELOPE_BYTES)
     }
 
+    async fn outcome(&self, command: Command) -> Result<Outcome, CallError> {
+        let id = self.node.id();
+        // A node that is only invited hears from no leader. It would hold the call, while a voter could answer.
+        if !self.node.configuration().is_voter(id) {
+            return Err(CallError::NotExecuted(format!("node {id} does not vote")));
+        }
+        let answer = match command {
+            Command::Query(query) => self.node.read(Some(query)).await?,
+            command => self.node.execute(&command).await?,
+        };
+        Ok(answer.reply)
+    }
+
     async fn description(&self) -> Result<pb::DescribeResponse, NodeError> {
         let status = self.node.status(false).await?;
         let configuration = self.node.configuration();
@@ -94,16 +107,11 @@ impl EmbeddedService for Service {
         let pb::ExecuteRequest { command, configuration_index } = request.into_inner();
         let command =
             Command::from_bytes(command).map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let answer = match command {
-            Command::Query(query) => self.node.read(Some(query)).await,
-            Command::Apply(_) => self.node.execute(&command).await,
-            Command::Upgrade(_) | Command::Members(_) => {
-                caller.must_be_operator()?;
-                self.node.execute(&command).await
-            }
-        };
-        let result = match answer.map_err(CallError::from) {
-            Ok(answer) => execute_response::Result::Outcome(answer.reply.to_bytes()),
+        if matches!(command, Command::Upgrade(_) | Command::Members(_)) {
+            caller.must_be_operator()?;
+        }
+        let result = match self.outcome(command).await {
+            Ok(outcome) => execute_response::Result::Outcome(outcome.to_bytes()),
             Err(CallError::NotExecuted(why)) => execute_response::Result::NotExecuted(why),
             Err(CallError::OutcomeUnknown(why)) => execute_response::Result::Unknown(why),
             Err(other) => execute_response::Result::Unknown(other.to_string()),

@@ -17,7 +17,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::connection::Connection;
+use crate::connection::{Connection, node_client, tls_of};
+use crate::pb::{self, execute_response};
 use crate::replicated::{Call, Command, Outcome, Replicated};
 use crate::{CallError, Client, Cluster, Error, Migration, Node, NodeOptions, Protocol, StateMachine, files};
 
@@ -202,6 +203,25 @@ async fn a_client_names_the_node_that_it_cannot_reach() {
 
     let error = Client::<Sum>::open(file).unwrap().execute(&Add { amount: 1 }).await.unwrap_err();
     assert!(matches!(&error, CallError::NotExecuted(why) if why.contains(&site.addresses[0])), "{error}");
+}
+
+/// A new member may have the address of a former one, which clients still list.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_is_only_invited_refuses_calls_at_once() {
+    let mut site = Site::new(Protocol::Raft, 1);
+    let _member = site.join::<Sum>(1).await.unwrap();
+    let id = site.cluster.invite(&site.addresses[1]).await.unwrap();
+    let _invited = site.join::<Sum>(id).await.unwrap();
+    let identity = files::read(&site.cluster.add_client().await.unwrap()).unwrap();
+    let mut node = node_client(&site.addresses[1], &tls_of(&identity).unwrap()).unwrap();
+
+    let write = Command::Apply(Call::new::<Sum>(&Add { amount: 1 }).unwrap());
+    let read = Command::Query(Call::new::<Sum>(&0).unwrap());
+    for command in [write, read] {
+        let request = pb::ExecuteRequest { command: command.to_bytes(), configuration_index: 0 };
+        let result = node.execute(request).await.unwrap().into_inner().result;
+        assert_eq!(result, Some(execute_response::Result::NotExecuted("node 2 does not vote".to_owned())));
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

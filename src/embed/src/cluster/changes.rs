@@ -136,8 +136,7 @@ impl Cluster {
                 Step::Wait(why) => why,
                 Step::Execute(command) => {
                     // A new connection, which trusts the checkpoint that this step may just have saved.
-                    let operator = survey.with_contacts(&self.file.identity);
-                    let outcome = Connection::open(&operator, None)?.execute(&command).await;
+                    let outcome = Connection::open(&self.file.identity, None)?.execute(&command).await;
                     let unfinished = "the members have yet to carry out a step: a quorum of the new members must be running";
                     outcome.map_or_else(|error| error.to_string(), |_| unfinished.to_owned())
                 }

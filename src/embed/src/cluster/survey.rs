@@ -68,19 +68,6 @@ impl Survey {
         self.answers.get(&id).map(|answer| &answer.description)
     }
 
-    /// The operator's identity, listing only the nodes to which a command should go.
-    ///
-    /// On Raft, one node gets the command. An invited node knows no leader yet, and would hold the command until the
-    /// call times out.
-    pub(super) fn with_contacts(&self, operator: &Identity) -> Identity {
-        let mut operator = operator.clone();
-        if operator.cluster.protocol == Protocol::Raft {
-            let votes = |id| self.answers.get(&id).is_some_and(|answer| answer.configuration.is_voter(id));
-            operator.cluster.members.retain(|id, _| votes(*id));
-        }
-        operator
-    }
-
     /// The members, or why they are not known.
     pub(super) fn members(&self, operator: &Identity) -> Result<Configuration, String> {
         match operator.cluster.protocol {
