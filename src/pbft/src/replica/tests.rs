@@ -231,3 +231,18 @@ fn a_replica_learns_the_configurations_of_a_gap_from_a_peer_and_skips_none() {
         assert_eq!(replica.view(), peer.view());
     }
 }
+
+/// What the first members have ordered above the snapshot is void, so the replica must not resume with them.
+#[test]
+fn a_replica_that_learns_only_a_part_of_a_gap_still_waits_for_the_members_of_its_snapshot() {
+    let signers = Signers::new(6);
+    let first = signers.config_certificate([1, 2, 3], &[2, 3, 4, 5], Sequence(8));
+    let second = signers.config_certificate_after(8, [2, 3, 4], &[3, 4, 5, 6], Sequence(20));
+    let mut replica = recover(3, Vec::new());
+    replica.ctx.successor = Some(second.configuration.clone());
+
+    replica.on_successors(NodeId(4), vec![first], &mut Out::default()).unwrap();
+    assert_eq!(replica.ctx.successor, Some(second.configuration.clone()));
+    replica.on_successors(NodeId(4), vec![second], &mut Out::default()).unwrap();
+    assert_eq!(replica.ctx.successor, None);
+}

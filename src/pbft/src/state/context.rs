@@ -268,7 +268,8 @@ impl ReplicaContext {
         let latest = self.configurations.add(next);
         self.quorum = latest.quorum.clone();
         self.configuration = Arc::clone(&latest.configuration);
-        self.successor = None;
+        // A successor from a snapshot may be several changes ahead, and then also ends this configuration.
+        self.successor.take_if(|successor| successor.index <= latest.configuration.index);
         self.members_since = self.now;
         self.has_known_key = knows_owner(&latest, self.id, &self.keys);
         self.votes.clear();
