@@ -160,23 +160,40 @@ fn the_members_in_a_snapshot_do_not_make_it_complete() {
     assert_eq!(salvaged.incomplete, Some(Incomplete::NoQuorum(Tally { agree: 1, needed: 3, voters: 4 })));
 }
 
-#[test]
-fn a_chain_that_takes_too_much_memory_is_ignored() {
-    const ENCODED_KEY_BYTES: usize = 42;
+/// The records of `length` membership changes that follow the configuration `before`.
+fn chain(mut before: Configuration, length: u64) -> Vec<Record> {
     let signers = Signers::new(4);
-    // Each configuration inherits these revoked keys, and so takes a hundredth of the limit.
-    let revoked = (MAX_DECODED_BYTES / 100 / (ENCODED_KEY_BYTES + size_of::<PublicKey>())) as u64;
-    let mut before = Configuration::default();
-    before.keys = (2000..2000 + revoked).map(|id| (NodeId(id), None)).collect();
     let mut links = Vec::new();
-    for slot in 1..=105 {
+    for slot in 1..=length {
         let next = signers.config_certificate_of(&before, [1, 2, 3], &[1, 2, 3, 4], sequence(slot));
         links.push(Record::MembersCopy(ChainLink::new((slot > 1).then_some(&before), &next)));
         before = Configuration::clone(&next.configuration);
     }
-    // A chain that counts proves that the cluster got further than the first log.
-    for (count, incomplete) in [(95, Some(Incomplete::After(Index::ZERO))), (105, None)] {
-        let logs = vec![log(1, &[]), log(2, &[links[..count].to_vec()]), log(3, &[])];
-        assert_eq!(salvage(logs).incomplete, incomplete, "{count} links");
-    }
+    links
+}
+
+/// Whether recovery uses a chain. The chain then proves that the cluster got further than the first log.
+fn counts(chain: &[Record]) -> bool {
+    let logs = vec![log(1, &[]), log(2, &[chain.to_vec()]), log(3, &[])];
+    salvage(logs).incomplete == Some(Incomplete::After(Index::ZERO))
+}
+
+#[test]
+fn a_chain_of_large_configurations_that_takes_too_much_memory_is_ignored() {
+    const ENCODED_KEY_BYTES: usize = 42;
+    // Each configuration inherits these revoked keys, and so takes a hundredth of the limit.
+    let revoked = (MAX_DECODED_BYTES / 100 / (ENCODED_KEY_BYTES + size_of::<PublicKey>())) as u64;
+    let mut before = Configuration::default();
+    before.keys = (2000..2000 + revoked).map(|id| (NodeId(id), None)).collect();
+    let links = chain(before, 105);
+    assert!(counts(&links[..95]));
+    assert!(!counts(&links));
+}
+
+#[test]
+fn a_chain_of_small_configurations_that_takes_too_much_memory_is_ignored() {
+    const LEAST_BYTES_IN_MEMORY: usize = 4096;
+    let links = chain(Configuration::default(), (MAX_DECODED_BYTES / LEAST_BYTES_IN_MEMORY) as u64);
+    assert!(counts(&links[..100]));
+    assert!(!counts(&links));
 }
