@@ -54,7 +54,8 @@ pub struct NodeOptions {
     /// A file on another volume in which the node records its durable position. With this file, the node notices by
     /// itself if its directory is replaced by an older copy. Without, it depends on its peers to notice.
     pub rollback_marker: Option<PathBuf>,
-    /// How long a call waits for a quorum. The default is five seconds.
+    /// How long a call waits for a quorum. The default is five seconds. A [`Client`](crate::Client) gives up after twenty
+    /// seconds, so with fifteen or more, one node without a quorum can use up a client's whole call.
     pub request_timeout: Duration,
     /// After how many bytes of commands the node replaces its log with a snapshot. The default is 16 MiB.
     pub snapshot_log_bytes: u32,

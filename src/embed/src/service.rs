@@ -1,7 +1,9 @@
 //! [`Service`]: answers the calls of the operator and of clients at a node.
 
+use std::sync::Arc;
+
 use consensusctl_core::transport::Subject;
-use consensusctl_core::{Decode as _, Encode as _, FaultModel};
+use consensusctl_core::{Configuration, Decode as _, Encode as _, FaultModel};
 use consensusctl_net::tls::PeerIdentity;
 use consensusctl_node::{Handle, NodeError};
 use tonic::{Request, Response, Status};
@@ -58,15 +60,25 @@ impl Service {
 
     async fn outcome(&self, command: Command) -> Result<Outcome, CallError> {
         let id = self.node.id();
-        // A node that is only invited hears from no leader. It would hold the call, while a voter could answer.
+        // An invited node hears from no leader, and a learner may be far behind. Either would hold the call, while a
+        // voter could answer.
         if !self.node.configuration().is_voter(id) {
-            return Err(CallError::NotExecuted(format!("node {id} does not vote")));
+            return Err(CallError::NotExecuted(format!("node {id} is not known to vote")));
         }
         let answer = match command {
             Command::Query(query) => self.node.read(Some(query)).await?,
             command => self.node.execute(&command).await?,
         };
         Ok(answer.reply)
+    }
+
+    /// The members, if they are news to a caller that knows the configuration `index`.
+    fn members_after(&self, index: u64) -> Option<Arc<Configuration>> {
+        let id = self.node.id();
+        let members = self.node.configuration();
+        // A new member replays configurations from before its time, whose members may all be gone.
+        let has_joined = members.get(id).is_some() || members.removed().contains(&id);
+        (has_joined && members.index.0 > index).then_some(members)
     }
 
     async fn description(&self) -> Result<pb::DescribeResponse, NodeError> {
@@ -116,8 +128,7 @@ impl EmbeddedService for Service {
             Err(CallError::OutcomeUnknown(why)) => execute_response::Result::Unknown(why),
             Err(other) => execute_response::Result::Unknown(other.to_string()),
         };
-        let members = self.node.configuration();
-        let configuration = (members.index.0 > configuration_index).then(|| members.to_bytes());
+        let configuration = self.members_after(configuration_index).map(|members| members.to_bytes());
         Ok(Response::new(pb::ExecuteResponse { result: Some(result), configuration }))
     }
 }

@@ -220,7 +220,10 @@ async fn a_node_that_is_only_invited_refuses_calls_at_once() {
     for command in [write, read] {
         let request = pb::ExecuteRequest { command: command.to_bytes(), configuration_index: 0 };
         let result = node.execute(request).await.unwrap().into_inner().result;
-        assert_eq!(result, Some(execute_response::Result::NotExecuted("node 2 does not vote".to_owned())));
+        assert_eq!(
+            result,
+            Some(execute_response::Result::NotExecuted("node 2 is not known to vote".to_owned()))
+        );
     }
 }
 
