@@ -134,7 +134,7 @@ pub(crate) struct ClientRequests {
     pub(crate) reads: Reads,
     /// How long each request may take.
     pub(crate) timeout: Duration,
-    /// When to look for requests whose resend timers have expired.
+    /// When to look for requests to resend, or on a leader for membership changes to retry.
     pub(crate) retry_deadline: Time,
 }
 

@@ -174,8 +174,8 @@ impl Leading<'_> {
 
     /// Tries again to append the membership changes of this server's own clients that could not begin earlier.
     ///
-    /// Such a change keeps waiting if a former leader may have a copy. A leader needs no timer for this retry,
-    /// because its heartbeats are more frequent.
+    /// Such a change cannot be refused as never executed if a former leader may have a copy. A leader needs no timer for
+    /// this retry, because its heartbeats are more frequent.
     pub(crate) fn retry_own(&mut self, out: &mut Out) {
         let mut ids = self.server.clients.proposals.ids();
         ids.retain(|id| !self.leader.tail.contains(id));
