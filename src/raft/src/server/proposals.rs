@@ -177,8 +177,11 @@ impl Leading<'_> {
     /// Such a change cannot be refused as never executed if a former leader may have a copy. A leader needs no timer for
     /// this retry, because its heartbeats are more frequent.
     pub(crate) fn retry_own(&mut self, out: &mut Out) {
-        let mut ids = self.server.clients.proposals.ids();
-        ids.retain(|id| !self.leader.tail.contains(id));
+        let is_due = |proposal: &&Proposal| {
+            !self.leader.tail.contains(&proposal.id) && self.server.may_append(proposal).is_ok()
+        };
+        let waiting = self.server.clients.proposals.waiting.values().map(|waiting| &waiting.proposal);
+        let ids: Vec<RequestId> = waiting.filter(is_due).map(|proposal| proposal.id).collect();
         self.append_own(&ids, out);
     }
 }
