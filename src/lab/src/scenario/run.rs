@@ -49,7 +49,7 @@ pub async fn run(
         took: started.elapsed(),
         outside_the_fault_model: ended.outside_the_fault_model.or(unexpected),
         failure: ended.failure.or(soak_failure),
-        growth: ended.usage.growth(),
+        growth: ended.usage.growth(setup.duration.unwrap_or_default()),
         verdict,
         further,
         operations: history.operations.len(),

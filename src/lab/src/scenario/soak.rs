@@ -68,6 +68,8 @@ pub struct Growth {
     pub before: f64,
     /// The median during the last quarter. For the disk, the peak during the second half.
     pub after: f64,
+    /// Whether the run was long enough for the growth to fail it.
+    pub is_judged: bool,
 }
 
 impl Growth {
@@ -79,8 +81,10 @@ impl Growth {
 
 impl std::fmt::Display for Growth {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self { resource, unit, before, after } = self;
-        write!(f, "{resource} from {before:.1} to {after:.1} {unit} ({:+.1} %)", 100.0 * self.fraction())
+        let Self { resource, unit, before, after, is_judged } = self;
+        let percent = 100.0 * self.fraction();
+        let remark = if *is_judged { "" } else { ", not judged in so short a run" };
+        write!(f, "{resource} from {before:.1} to {after:.1} {unit} ({percent:+.1} %{remark})")
     }
 }
 
@@ -111,8 +115,9 @@ impl Usage {
         }
     }
 
-    /// The growth of each resource that was measured.
-    pub(super) fn growth(&self) -> Vec<Growth> {
+    /// The growth of each resource that was measured, in a run that was asked to last for `duration`.
+    pub(super) fn growth(&self, duration: Duration) -> Vec<Growth> {
+        let is_judged = duration >= MIN_JUDGED_DURATION;
         let count = self.samples.len();
         let growth = |resource: &Resource| {
             let summarize = |samples: &[Sample]| {
@@ -128,7 +133,7 @@ impl Usage {
             let skipped = if resource.compares_peaks { 0 } else { count / 4 };
             let before = summarize(&first_half[skipped..]).filter(|before| *before > 0.0)?;
             let after = summarize(&second_half[skipped..])?;
-            Some(Growth { resource: resource.name, unit: resource.unit, before, after })
+            Some(Growth { resource: resource.name, unit: resource.unit, before, after, is_judged })
         };
         RESOURCES.iter().filter_map(growth).collect()
     }
@@ -141,11 +146,11 @@ impl Usage {
             let expected = format!("each call ends within {HANGING_CALL:?}");
             return Some(Failure::new(expected, format!("one took {longest:.1?}")));
         }
-        let leaks = self.growth().into_iter().filter(|growth| growth.fraction() >= MAX_GROWTH);
+        let is_leak = |growth: &Growth| growth.is_judged && growth.fraction() >= MAX_GROWTH;
+        let leaks = self.growth(duration).into_iter().filter(is_leak);
         let leaks: Vec<String> = leaks.map(|leak| leak.to_string()).collect();
         let expected = format!("nothing grows by {:.0} % over the second half", 100.0 * MAX_GROWTH);
-        (duration >= MIN_JUDGED_DURATION && !leaks.is_empty())
-            .then(|| Failure::new(expected, leaks.join(", ")))
+        (!leaks.is_empty()).then(|| Failure::new(expected, leaks.join(", ")))
     }
 
     /// A chart of each resource, as HTML for the report.
