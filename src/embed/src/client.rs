@@ -16,7 +16,11 @@ use crate::replicated::{Call, Command};
 /// A client that makes no calls while all members that it knows are replaced cannot find the cluster, and needs a new file.
 ///
 /// On Raft, the client believes any member. On PBFT, the client signs its requests, and accepts only a reply on which
-/// f + 1 members agree. At most 32 `Client`s can use the same file at a time there, so keep one for all calls of a process.
+/// f + 1 members agree.
+///
+/// PBFT's members remember only the 32 `Client`s that were last opened from each file. An older `Client` still works, but
+/// its next command ends with [`CallError::OutcomeUnknown`]. So keep one `Client` for all calls of a process, and give each
+/// long-running process a file of its own.
 #[derive(Debug)]
 pub struct Client<M> {
     connection: Connection,

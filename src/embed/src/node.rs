@@ -207,10 +207,12 @@ async fn quarantine(handle: Handle<Replicated>) -> String {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let Ok(status) = handle.status(false).await else { continue };
-        if status.quarantine.is_some() || status.replica.needs_key {
-            let why = status.replica.why.join("; ");
-            return format!("the node cannot go on with its data: {why}. Replace the member");
-        }
+        let why = match status.quarantine {
+            Some(fault) => fault.to_string(),
+            None if status.replica.needs_key => status.replica.why.join("; "),
+            None => continue,
+        };
+        return format!("the node cannot go on with its data: {why}. Replace the member");
     }
 }
 

@@ -32,7 +32,8 @@ pub fn run<M: Simulated>(protocol: Protocol, seed: u64) -> Result<(), String> {
         Protocol::Pbft => Simulator::with_machine::<Pbft, Encoded<M>>(),
     };
     let report = simulator.run(&RunOptions { seed, ..RunOptions::default() });
-    report.failure.map_or(Ok(()), |failure| Err(format!("{failure:?}")))
+    let Some(failure) = report.failure else { return Ok(()) };
+    Err(format!("seed {seed} on {protocol:?} violates `{}`: {}", failure.invariant, failure.detail))
 }
 
 /// A state machine whose calls and replies are bytes, as on a real node.

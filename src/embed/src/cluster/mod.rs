@@ -273,7 +273,7 @@ fn check_client_id(id: NodeId) -> Result<(), Error> {
         return Ok(());
     }
     Err(Error::Invalid(format!(
-        "a cluster on PBFT can have only {MAX_PBFT_CLIENTS} clients in its lifetime: let processes share a client's file"
+        "a cluster on PBFT can have only {MAX_PBFT_CLIENTS} clients in its lifetime: let short-lived processes share a client's file"
     )))
 }
 
