@@ -129,6 +129,8 @@ impl Leading<'_> {
         }
         if let Some(change) = MembershipChange::in_command(&proposal.command) {
             let next = self.plan_change(&change).map_err(RejectReason::MembershipChange)?;
+            // Unlike other commands, a change may have waited while the log or the disk filled up.
+            self.server.may_append(&proposal)?;
             self.append_configuration(next, Some(proposal), out);
         } else {
             self.append_entry(Payload::Command(proposal), out);
@@ -177,11 +179,8 @@ impl Leading<'_> {
     /// Such a change cannot be refused as never executed if a former leader may have a copy. A leader needs no timer for
     /// this retry, because its heartbeats are more frequent.
     pub(crate) fn retry_own(&mut self, out: &mut Out) {
-        let is_due = |proposal: &&Proposal| {
-            !self.leader.tail.contains(&proposal.id) && self.server.may_append(proposal).is_ok()
-        };
-        let waiting = self.server.clients.proposals.waiting.values().map(|waiting| &waiting.proposal);
-        let ids: Vec<RequestId> = waiting.filter(is_due).map(|proposal| proposal.id).collect();
+        let mut ids = self.server.clients.proposals.ids();
+        ids.retain(|id| !self.leader.tail.contains(id));
         self.append_own(&ids, out);
     }
 }

@@ -55,6 +55,28 @@ fn a_change_that_was_forwarded_to_a_crashed_leader_is_begun_by_the_next() {
 }
 
 #[test]
+fn a_change_that_has_waited_at_the_leader_respects_the_limit_of_the_log() {
+    let mut cluster = Cluster::led_with(3, |options| {
+        options.max_memory_log_bytes = 4096;
+        options.keep_log_bytes = 0;
+    });
+    cluster.crash(1);
+    cluster.change_voters(2, &[2, 3]);
+    cluster.elect(2);
+    // Only committed entries leave the memory, so the log fills while nothing is delivered.
+    while cluster.node(2).rejected.is_empty() {
+        cluster.propose(2, "fill");
+    }
+    let full_at = cluster.raft(2).last_index();
+    let now = cluster.now;
+    cluster.raft_mut(2).server.clients.retry_deadline = now;
+    cluster.handle(2, Input::Timeout);
+    assert_eq!(cluster.raft(2).last_index(), full_at);
+    cluster.advance(1_500);
+    assert!(cluster.raft(2).configuration().index > full_at, "the change begins once there is room");
+}
+
+#[test]
 fn a_new_server_abstains_until_it_has_caught_up() {
     let mut cluster = Cluster::led(3);
     cluster.join(4);
