@@ -23,7 +23,7 @@
 
 use std::sync::Arc;
 
-use consensusctl_core::{ClientOutput, Configuration, Index, Lsn, NodeId, TraceEvent, probe};
+use consensusctl_core::{ClientOutput, Index, Lsn, NodeId, TraceEvent, probe};
 
 use super::Replica;
 use crate::message::{
@@ -52,15 +52,14 @@ enum Age {
 }
 
 impl Replica {
-    /// Switches to the next configuration, if `stable` is the checkpoint that ends the current one.
+    /// Switches to the next configuration, if `stable` certifies it. The check is the same as for a peer's certificate.
     ///
-    /// After a repair of the log, the successor may come from a snapshot that is several changes ahead. The replica then
-    /// waits for its peers to send the changes in between.
+    /// After a repair of the log, the successor may come from a snapshot that is several changes ahead, and `stable` from
+    /// a quorum of earlier members. The replica then waits for its peers to send the certificates.
     pub(super) fn follow_successor(&mut self, stable: &Stable, out: &mut Out) {
-        let current = self.ctx.configuration.index;
-        let ends = |next: &Configuration| next.previous == current && stable.sequence() == next.index.into();
-        if let Some(next) = self.ctx.successor.as_ref().filter(|next| ends(next)) {
-            let next = ConfigurationCertificate { configuration: Arc::clone(next), stable: stable.clone() };
+        let Some(successor) = &self.ctx.successor else { return };
+        let next = ConfigurationCertificate { configuration: Arc::clone(successor), stable: stable.clone() };
+        if self.ctx.configurations.latest().proves(&next).is_ok() {
             self.reconfigure(next, Age::Newest, out);
         }
     }

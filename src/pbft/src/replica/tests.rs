@@ -242,6 +242,9 @@ fn a_replica_that_learns_only_a_part_of_a_gap_still_waits_for_the_members_of_its
     replica.ctx.successor = Some(second.configuration.clone());
 
     replica.on_successors(NodeId(4), vec![first], &mut Out::default()).unwrap();
+    // These signers are a quorum only of the bootstrap members.
+    let weak = signers.config_certificate_after(8, [1, 2, 3], &[3, 4, 5, 6], Sequence(20));
+    replica.follow_successor(&weak.stable, &mut Out::default());
     assert_eq!(replica.ctx.successor, Some(second.configuration.clone()));
     replica.on_successors(NodeId(4), vec![second], &mut Out::default()).unwrap();
     assert_eq!(replica.ctx.successor, None);
