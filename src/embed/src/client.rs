@@ -18,9 +18,9 @@ use crate::replicated::{Call, Command};
 /// On Raft, the client believes any member. On PBFT, the client signs its requests, and accepts only a reply on which
 /// f + 1 members agree.
 ///
-/// PBFT's members remember only the 32 `Client`s that were last opened from each file. An older `Client` still works, but
-/// its next command ends with [`CallError::OutcomeUnknown`]. So keep one `Client` for all calls of a process, and give each
-/// long-running process a file of its own.
+/// For each file, PBFT's members remember only the 32 `Client`s that have made calls most recently. A forgotten `Client`
+/// still works, but its next command ends with [`CallError::OutcomeUnknown`]. So keep one `Client` for all calls of a
+/// process, and give each long-running process a file of its own.
 #[derive(Debug)]
 pub struct Client<M> {
     connection: Connection,

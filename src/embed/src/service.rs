@@ -77,7 +77,7 @@ impl Service {
         let id = self.node.id();
         let members = self.node.configuration();
         // A new member replays configurations from before its time, whose members may all be gone.
-        let has_joined = members.get(id).is_some() || members.removed().contains(&id);
+        let has_joined = members.is_voter(id) || members.removed().contains(&id);
         (has_joined && members.index.0 > index).then_some(members)
     }
 
