@@ -109,6 +109,11 @@ impl Leading<'_> {
             let Some(waiting) = self.server.clients.proposals.waiting.get_mut(id) else { continue };
             let is_new = !std::mem::replace(&mut waiting.logged, true) && waiting.forwards == 0;
             let proposal = waiting.proposal.clone();
+            // A membership change that could not begin earlier may have waited while the log or the disk filled up.
+            let has_waited = !is_new && MembershipChange::in_command(&proposal.command).is_some();
+            if has_waited && self.server.may_append(&proposal).is_err() {
+                continue;
+            }
             if let Err(reason) = self.append_proposal(proposal, out)
                 && is_new
             {
@@ -129,8 +134,6 @@ impl Leading<'_> {
         }
         if let Some(change) = MembershipChange::in_command(&proposal.command) {
             let next = self.plan_change(&change).map_err(RejectReason::MembershipChange)?;
-            // Unlike other commands, a change may have waited while the log or the disk filled up.
-            self.server.may_append(&proposal)?;
             self.append_configuration(next, Some(proposal), out);
         } else {
             self.append_entry(Payload::Command(proposal), out);
