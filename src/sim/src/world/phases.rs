@@ -261,15 +261,28 @@ impl<P: Simulated, W: Workload> World<P, W> {
         (has_reports || has_liars) && !node.byzantine && self.records_are_released(n).is_err()
     }
 
+    /// Whether node `n` hears a member that lags, and for which convergence does not wait because the member is not among
+    /// the `connected` nodes. The protocol may keep its log for that member.
+    fn helps_outsider(&self, n: usize, connected: &[usize]) -> bool {
+        let applied = |n: usize| Some(self.nodes[n].replica.as_ref()?.executor.state().applied);
+        let is_helped = |other: usize| {
+            let lags = applied(other).is_some() && applied(other) < applied(n);
+            lags && !connected.contains(&other)
+                && !self.nodes[other].byzantine
+                && self.hear_each_other(n, other)
+        };
+        !P::ONLY_LEADER_HELPS && self.endpoints().into_iter().any(is_helped)
+    }
+
     /// Checks that honest nodes delete the log records, segments and snapshots that they no longer need.
     ///
-    /// The limit on records applies only to `connected` nodes that are not taking a snapshot. The limit on segments
-    /// does not apply while a node's log is being written.
+    /// The limit on records applies only to `connected` nodes that take no snapshot and help no other node. The limit on
+    /// segments does not apply while a node's log is being written.
     fn logs_are_short(&self, connected: &[usize]) -> CheckResult {
         for (n, node) in self.nodes.iter().enumerate().filter(|(_, node)| !node.byzantine) {
             let Some(replica) = &node.replica else { continue };
             let files = |kind| node.disk.list(&Path::new(DATA_DIR).join(kind)).map_or(0, |files| files.len());
-            if connected.contains(&n) {
+            if connected.contains(&n) && !self.helps_outsider(n, connected) {
                 self.records_are_released(n)?;
             }
             let snapshots = files("snapshots");
