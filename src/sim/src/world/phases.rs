@@ -261,8 +261,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
         (has_reports || has_liars) && !node.byzantine && self.records_are_released(n).is_err()
     }
 
-    /// Whether node `n` hears a member that lags, and for which convergence does not wait because the member is not among
-    /// the `connected` nodes. The protocol may keep its log for that member.
+    /// Whether node `n` hears an honest member that lags, and that is not among the `connected` nodes.
+    ///
+    /// Convergence does not wait for such a member. So node `n` may still keep its log for the member when the run ends.
     fn helps_outsider(&self, n: usize, connected: &[usize]) -> bool {
         let applied = |n: usize| Some(self.nodes[n].replica.as_ref()?.executor.state().applied);
         let is_helped = |other: usize| {
@@ -276,8 +277,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// Checks that honest nodes delete the log records, segments and snapshots that they no longer need.
     ///
-    /// The limit on records applies only to `connected` nodes that take no snapshot and help no other node. The limit on
-    /// segments does not apply while a node's log is being written.
+    /// The limit on records applies to the `connected` nodes, unless a node takes a snapshot or
+    /// [helps an outsider](Self::helps_outsider). The limit on segments does not apply while a node's log is being
+    /// written.
     fn logs_are_short(&self, connected: &[usize]) -> CheckResult {
         for (n, node) in self.nodes.iter().enumerate().filter(|(_, node)| !node.byzantine) {
             let Some(replica) = &node.replica else { continue };
