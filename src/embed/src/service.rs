@@ -1,9 +1,7 @@
 //! [`Service`]: answers the calls of the operator and of clients at a node.
 
-use std::sync::Arc;
-
 use consensusctl_core::transport::Subject;
-use consensusctl_core::{Configuration, Decode as _, Encode as _, FaultModel};
+use consensusctl_core::{Configuration, Decode as _, Encode as _, FaultModel, NodeId};
 use consensusctl_net::tls::PeerIdentity;
 use consensusctl_node::{Handle, NodeError};
 use tonic::{Request, Response, Status};
@@ -72,15 +70,6 @@ impl Service {
         Ok(answer.reply)
     }
 
-    /// The members, if they are news to a caller that knows the configuration `index`.
-    fn members_after(&self, index: u64) -> Option<Arc<Configuration>> {
-        let id = self.node.id();
-        let members = self.node.configuration();
-        // A new member replays configurations from before its time, whose members may all be gone.
-        let has_joined = members.is_voter(id) || members.removed().contains(&id);
-        (has_joined && members.index.0 > index).then_some(members)
-    }
-
     async fn description(&self) -> Result<pb::DescribeResponse, NodeError> {
         let status = self.node.status(false).await?;
         let configuration = self.node.configuration();
@@ -128,7 +117,17 @@ impl EmbeddedService for Service {
             Err(CallError::OutcomeUnknown(why)) => execute_response::Result::Unknown(why),
             Err(other) => execute_response::Result::Unknown(other.to_string()),
         };
-        let configuration = self.members_after(configuration_index).map(|members| members.to_bytes());
+        let members = self.node.configuration();
+        let is_news = has_joined(self.node.id(), &members) && members.index.0 > configuration_index;
+        let configuration = is_news.then(|| members.to_bytes());
         Ok(Response::new(pb::ExecuteResponse { result: Some(result), configuration }))
     }
+}
+
+/// Whether node `id` votes in `members`, or has been removed from them.
+///
+/// Only such a node tells clients about the members. A new member replays configurations from before its time, whose
+/// voters may all be gone.
+pub(crate) fn has_joined(id: NodeId, members: &Configuration) -> bool {
+    members.is_voter(id) || members.removed().contains(&id)
 }

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use consensusctl_core::machine::Context;
 use consensusctl_core::{
-    self as core, Configuration, Encode as _, FaultModel, NodeId, Proposal, RequestId, State,
+    self as core, Configuration, Decode as _, Encode as _, FaultModel, Index, MemberSpec, MembershipChange,
+    NodeId, Proposal, RequestId, State,
 };
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
@@ -20,6 +21,7 @@ use tokio::time::timeout;
 use crate::connection::{Connection, node_client, tls_of};
 use crate::pb::{self, execute_response};
 use crate::replicated::{Call, Command, Outcome, Replicated};
+use crate::service::has_joined;
 use crate::{CallError, Client, Cluster, Error, Migration, Node, NodeOptions, Protocol, StateMachine, files};
 
 const TIMEOUT: Duration = Duration::from_mins(2);
@@ -225,6 +227,37 @@ async fn a_node_that_is_only_invited_refuses_calls_at_once() {
             Some(execute_response::Result::NotExecuted("node 2 is not known to vote".to_owned()))
         );
     }
+}
+
+#[test]
+fn a_node_has_joined_once_it_votes() {
+    let [voter, removed, learner, invited] = [1, 2, 3, 4].map(NodeId);
+    let spec = |votes| MemberSpec::new(String::new(), votes);
+    let change = MembershipChange::new(Index(0), [(voter, spec(true)), (learner, spec(false))].into());
+    let members = Configuration::without_addresses([voter, removed]).after(&change, Index(1));
+    let joined = [voter, removed, learner, invited].map(|id| has_joined(id, &members));
+    assert_eq!(joined, [true, true, false, false]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_voter_names_the_members_only_to_a_client_whose_list_is_older() {
+    let mut site = Site::new(Protocol::Raft, 1);
+    let _first = site.join::<Sum>(1).await.unwrap();
+    let id = site.cluster.invite(&site.addresses[1]).await.unwrap();
+    let _second = site.join::<Sum>(id).await.unwrap();
+    site.cluster.change_members(&[id], &[]).await.unwrap();
+    let identity = files::read(&site.cluster.add_client().await.unwrap()).unwrap();
+    let mut node = node_client(&site.addresses[0], &tls_of(&identity).unwrap()).unwrap();
+    let command = Command::Query(Call::new::<Sum>(&0).unwrap()).to_bytes();
+    let mut members_after = async |configuration_index| {
+        let request = pb::ExecuteRequest { command: command.clone(), configuration_index };
+        let members = node.execute(request).await.unwrap().into_inner().configuration;
+        members.map(|members| Configuration::from_bytes(members).unwrap())
+    };
+
+    let members = members_after(0).await.unwrap();
+    assert!(members.is_voter(NodeId(id)));
+    assert_eq!(members_after(members.index.0).await, None);
 }
 
 #[tokio::test(flavor = "multi_thread")]
