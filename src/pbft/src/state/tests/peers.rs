@@ -115,3 +115,18 @@ fn more_of_the_log_is_kept_from_the_start_of_a_transfer_until_the_peer_reaches_t
     ctx.now = at(3000);
     assert_eq!((peers.fetching(&ctx).len(), peers.oldest_needed(&ctx)), (0, None), "the peer is silent");
 }
+
+#[test]
+fn a_peer_that_never_catches_up_ties_up_at_most_64_mib_of_the_log() {
+    let mut ctx = context();
+    let fetches = Status { fetching: Sequence(2), ..status(1, 0) };
+    let kept = |ctx: &ReplicaContext| {
+        let peers = after_reports(&[fetches], ctx);
+        (peers.oldest_needed(ctx), peers.fetching(ctx).pop_first())
+    };
+    let last_within_limit = 2 + (64 << 20) / decided(1).size() as u64;
+    (1..=last_within_limit).for_each(|slot| ctx.disk.note(Lsn(slot), &decided(slot)));
+    assert_eq!(kept(&ctx), (Some(Sequence(2)), Some(Sequence(2))));
+    ctx.disk.note(Lsn(last_within_limit + 1), &decided(last_within_limit + 1));
+    assert_eq!(kept(&ctx), (None, None));
+}
