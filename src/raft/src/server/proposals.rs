@@ -109,7 +109,7 @@ impl Leading<'_> {
             let Some(waiting) = self.server.clients.proposals.waiting.get_mut(id) else { continue };
             let is_new = !std::mem::replace(&mut waiting.logged, true) && waiting.forwards == 0;
             let proposal = waiting.proposal.clone();
-            // A membership change that could not begin earlier may have waited while the log or the disk filled up.
+            // A membership change that was forwarded or tried before may have waited while the log or the disk filled up.
             let has_waited = !is_new && MembershipChange::in_command(&proposal.command).is_some();
             if has_waited && self.server.may_append(&proposal).is_err() {
                 continue;
