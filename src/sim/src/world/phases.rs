@@ -270,7 +270,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             let lags = applied(other).is_some() && applied(other) < applied(n);
             lags && !connected.contains(&other)
                 && !self.nodes[other].byzantine
-                && self.hear_each_other(n, other)
+                && self.network.connects(other, n)
         };
         !P::ONLY_LEADER_HELPS && self.endpoints().into_iter().any(is_helped)
     }
