@@ -384,14 +384,19 @@ impl Cluster {
 
     /// An operator asks a server for a change, after which exactly these members vote.
     pub(super) fn change_voters(&mut self, id: u64, voters: &[u64]) {
+        let proposal = self.change_proposal(id, voters);
+        self.handle(id, Input::Propose(vec![proposal]));
+    }
+
+    /// The proposal with which a client of server `id` asks to make `voters` the only members.
+    pub(super) fn change_proposal(&mut self, id: u64, voters: &[u64]) -> Proposal {
         let raft = self.raft(id);
         let base = raft.configuration_at(raft.commit_index()).index;
         let members =
             voters.iter().map(|id| (NodeId(*id), MemberSpec::new(format!("n{id}"), true))).collect();
         let mut command = BytesMut::from([MembershipChange::COMMAND].as_slice());
         MembershipChange::new(base, members).encode(&mut command);
-        let proposal = Proposal { command: command.freeze(), ..self.proposal(id, "") };
-        self.handle(id, Input::Propose(vec![proposal]));
+        Proposal { command: command.freeze(), ..self.proposal(id, "") }
     }
 
     pub(super) fn records(&self, id: u64) -> Vec<Record> {

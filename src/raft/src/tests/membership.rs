@@ -54,12 +54,16 @@ fn a_change_that_was_forwarded_to_a_crashed_leader_is_begun_by_the_next() {
     assert!(!cluster.raft(2).decided_configuration().is_voter(NodeId(1)));
 }
 
-#[test]
-fn a_change_that_has_waited_at_the_leader_respects_the_limit_of_the_log() {
-    let mut cluster = Cluster::led_with(3, |options| {
+fn cluster_with_a_small_log() -> Cluster {
+    Cluster::led_with(3, |options| {
         options.max_memory_log_bytes = 4096;
         options.keep_log_bytes = 0;
-    });
+    })
+}
+
+/// Server 2 has just become the leader. A change of its client is waiting, and its log is full.
+fn cluster_with_a_waiting_change() -> Cluster {
+    let mut cluster = cluster_with_a_small_log();
     cluster.crash(1);
     cluster.change_voters(2, &[2, 3]);
     cluster.elect(2);
@@ -67,13 +71,48 @@ fn a_change_that_has_waited_at_the_leader_respects_the_limit_of_the_log() {
     while cluster.node(2).rejected.is_empty() {
         cluster.propose(2, "fill");
     }
-    let full_at = cluster.raft(2).last_index();
-    let now = cluster.now;
-    cluster.raft_mut(2).server.clients.retry_deadline = now;
-    cluster.handle(2, Input::Timeout);
-    assert_eq!(cluster.raft(2).last_index(), full_at);
-    cluster.advance(1_500);
-    assert!(cluster.raft(2).configuration().index > full_at, "the change begins once there is room");
+    cluster
+}
+
+#[test]
+fn a_change_that_has_waited_at_the_leader_respects_the_limit_of_the_log() {
+    type Occasion = fn(&mut Cluster);
+    let occasions: [(&str, Occasion); 2] = [
+        ("the retry timer", |cluster| {
+            let now = cluster.now;
+            cluster.raft_mut(2).server.clients.retry_deadline = now;
+        }),
+        ("a failed transfer", |cluster| {
+            cluster.handle(2, Input::TransferLeadership(Some(NodeId(3))));
+            let now = cluster.now;
+            let leading = cluster.raft_mut(2).leading().unwrap();
+            leading.leader.transfer.as_mut().unwrap().deadline = now;
+        }),
+    ];
+    for (name, occasion) in occasions {
+        let mut cluster = cluster_with_a_waiting_change();
+        let full_at = cluster.raft(2).last_index();
+        occasion(&mut cluster);
+        cluster.handle(2, Input::Timeout);
+        assert_eq!(cluster.raft(2).last_index(), full_at, "{name}");
+        cluster.advance(1_500);
+        assert!(
+            cluster.raft(2).configuration().index > full_at,
+            "{name}: the change begins once there is room"
+        );
+    }
+}
+
+#[test]
+fn a_change_begins_although_its_own_batch_fills_the_log() {
+    let mut cluster = cluster_with_a_small_log();
+    let mut batch: Vec<_> = (0..200).map(|_| cluster.proposal(1, "fill")).collect();
+    batch.push(cluster.change_proposal(1, &[1, 2]));
+    cluster.handle(1, Input::Propose(batch));
+    assert_eq!(cluster.raft(1).configuration().index, cluster.raft(1).last_index());
+
+    cluster.propose(1, "late");
+    assert_eq!(cluster.node(1).rejected[0].1.reason, RejectReason::TooManyRequests, "the log was full");
 }
 
 #[test]
