@@ -60,12 +60,18 @@ def bodies(lines):
 class Bug:
     def __init__(self, patch):
         self.name = patch.stem
-        text = patch.read_text()
+        try:
+            text = patch.read_text()
+        except UnicodeDecodeError:
+            fail(f"{patch} is not UTF-8")
 
         def field(name):
             return "".join(re.findall(rf"^# {name}: (.*)", text, re.M))
 
-        self.arguments = [field("Protocol") or "raft", *field("Options").split()]
+        protocol = field("Protocol") or "raft"
+        if protocol not in ("raft", "pbft"):
+            fail(f"{patch} names the protocol `{protocol}`: use raft or pbft")
+        self.arguments = [protocol, *field("Options").split()]
         # The patched lines of each file.
         with tempfile.TemporaryDirectory() as scratch:
             paths = re.findall(r"^\+\+\+ b/(\S+)", text, re.M)
