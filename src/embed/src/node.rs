@@ -94,6 +94,8 @@ impl<M: StateMachine> Node<M> {
     /// The `invitation` comes from [`Cluster::create`](crate::Cluster::create) or
     /// [`Cluster::invite`](crate::Cluster::invite). **The file is moved into `dir`.** Keep no copy: a member that starts
     /// empty for a second time has forgotten its votes.
+    ///
+    /// If the call fails, remove the cause and repeat the call with the same paths, even if the file has already moved.
     pub async fn join(
         invitation: impl AsRef<Path>,
         dir: impl AsRef<Path>,
@@ -125,7 +127,7 @@ impl<M: StateMachine> Node<M> {
     }
 
     /// Has the cluster order a command, and returns its reply. The command is applied at most once, even if the leader
-    /// changes meanwhile. Dropping the future does not cancel the command.
+    /// changes meanwhile. If the future is dropped, the command may still be applied.
     pub async fn execute(&self, command: &M::Command) -> Result<M::Reply, CallError> {
         let command = Command::Apply(Call::new::<M>(command)?);
         self.handle()?.execute(&command).await?.reply.into_reply()
@@ -241,7 +243,7 @@ struct Starter {
 }
 
 impl Starter {
-    /// Moves an invitation into `dir`. The invitation stays where it is if the node could not start.
+    /// Moves an invitation into `dir`. The invitation stays where it is if the directory or the port cannot be used.
     fn join(
         invitation: &Path,
         dir: PathBuf,
