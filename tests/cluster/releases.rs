@@ -19,9 +19,13 @@ $ as_root config show | grep 'keep_minutes.*600'
 $ test "$(as_root kv get leased)" = yes && as_root kv lease revoke 7 && ! as_root kv get leased
 "#;
 
-/// A backup of 0.2 is not called genuine. Early builds kept the data of `consensusctl etcd` in the folder `node`.
+/// A backup of 0.2 is not called genuine, and its data is not called damaged.
+///
+/// Early builds kept the data of `consensusctl etcd` in the folder `node`.
 const AFTER_0_2: &str = r"
 $ c backup verify store.backup 2>&1 | grep 'only its checksum was verified'
+! c wal verify data => the release that has written
+$ c doctor --data-dir data | grep 'data: not verified'
 $ mkdir old.etcd && mv data old.etcd/node
 ! c etcd --data-dir old.etcd --listen-client-urls http://127.0.0.1:$P2 --advertise-client-urls http://127.0.0.1:$P2 => backup save
 ";

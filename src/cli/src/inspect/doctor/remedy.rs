@@ -298,9 +298,9 @@ impl Remedy {
             Self::UseOwnConfiguration => {
                 Fix::advise("use the configuration of that cluster, or move the directory aside")
             }
-            Self::UseMatchingVersion => Fix::advise(format!(
-                "run node {id} with the release that has written its files; compare the formats with"
-            ))
+            Self::UseMatchingVersion => Fix::advise(
+                "run the node with the release that has written its files; compare the formats with",
+            )
             .then(SuggestedCommand::new("version")),
             Self::RestoreFileAccess => {
                 Fix::advise("repair the disk or the file's permissions, and then").then(site.restart(id))

@@ -7,7 +7,8 @@ use consensusctl_cluster as cluster;
 use consensusctl_core::text::counted;
 use consensusctl_core::{Lsn, SuggestedCommand};
 use consensusctl_wal::{
-    BatchState, DirectoryReport, InspectOptions, InspectedEntry, RealDisk, inspect, list_data_dir, verify,
+    BatchState, DirectoryReport, InspectOptions, InspectedEntry, RealDisk, WalError, inspect, list_data_dir,
+    verify,
 };
 use serde::Serialize;
 
@@ -184,30 +185,73 @@ fn verify_all(context: &mut CliContext<'_>, args: &DirArgs) -> CliResult {
     } else {
         reports.iter().try_for_each(|report| context.out.line(&describe(report)))?;
     }
-    let damaged = reports.iter().filter(|report| !report.problems.is_empty());
-    let damaged: Vec<String> = damaged.map(|report| report.dir.display().to_string()).collect();
-    if damaged.is_empty() {
-        return Ok(());
+    let dirs_with = |verdict| -> Vec<String> {
+        let found = reports.iter().filter(|report| Verdict::of(report) == verdict);
+        found.map(|report| report.dir.display().to_string()).collect()
+    };
+    let damaged = dirs_with(Verdict::Damaged);
+    if !damaged.is_empty() {
+        return Err(CliError::failed(format!("found damage in {}", damaged.join(", ")))
+            .hint(format!("inspect it with: {}", SuggestedCommand::new("wal inspect").args(&damaged))));
     }
-    Err(CliError::failed(format!("found damage in {}", damaged.join(", ")))
-        .hint(format!("inspect it with: {}", SuggestedCommand::new("wal inspect").args(&damaged))))
+    let unchecked = dirs_with(Verdict::OtherFormat);
+    if !unchecked.is_empty() {
+        return Err(CliError::failed(format!(
+            "cannot verify {}: the files have another format",
+            unchecked.join(", ")
+        ))
+        .hint("repeat the command with the release that has written the files"));
+    }
+    Ok(())
 }
 
+/// What the verification of a data directory has shown.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Verdict {
+    Sound,
+    /// Another release has written the files. They may well be intact, but this release cannot tell.
+    OtherFormat,
+    Damaged,
+}
+
+impl Verdict {
+    fn of(report: &DirectoryReport) -> Self {
+        let is_format = |problem: &WalError| {
+            matches!(problem, WalError::OlderFormat { .. } | WalError::NewerFormat { .. })
+        };
+        if report.problems.is_empty() {
+            Self::Sound
+        } else if report.problems.iter().all(is_format) {
+            Self::OtherFormat
+        } else {
+            Self::Damaged
+        }
+    }
+}
+
+/// A headline for a data directory, and then a line for each problem.
 pub(super) fn describe(report: &DirectoryReport) -> String {
-    let sound = if report.problems.is_empty() { "sound" } else { "DAMAGED" };
-    let torn =
-        if report.torn.is_some() { ", a torn write at the end (removed when the node starts)" } else { "" };
-    let mut text = format!(
-        "{}: {sound}: {} in {} and {}, {}{torn}",
-        report.dir.display(),
-        counted(report.records, "record", "records"),
-        counted(report.batches, "batch", "batches"),
-        counted(report.segments, "segment", "segments"),
-        counted(report.snapshots.len() as u64, "snapshot", "snapshots")
-    );
+    let dir = report.dir.display();
+    let mut text = match Verdict::of(report) {
+        Verdict::Sound => format!("{dir}: sound: {}", describe_contents(report)),
+        Verdict::OtherFormat => format!("{dir}: not verified: another release has written it"),
+        Verdict::Damaged => format!("{dir}: DAMAGED: {}", describe_contents(report)),
+    };
     for problem in &report.problems {
         text.push_str("\n  ");
         text.push_str(&problem.to_string());
     }
     text
+}
+
+fn describe_contents(report: &DirectoryReport) -> String {
+    let torn =
+        if report.torn.is_some() { ", a torn write at the end (removed when the node starts)" } else { "" };
+    format!(
+        "{} in {} and {}, {}{torn}",
+        counted(report.records, "record", "records"),
+        counted(report.batches, "batch", "batches"),
+        counted(report.segments, "segment", "segments"),
+        counted(report.snapshots.len() as u64, "snapshot", "snapshots")
+    )
 }
