@@ -71,3 +71,12 @@ fn nodes_start_on_the_data_of_each_release_since_0_3_and_refuse_older_data() {
         Shell::new().follow(&format!("{unpack}\n{start}{CONTENT}"));
     }
 }
+
+#[test]
+fn a_snapshot_with_a_wrong_format_number_is_not_blamed_on_another_release() {
+    for (_, archive) in archives().into_iter().filter(|(release, _)| !release.starts_with("0.2.")) {
+        let damage = "printf x | dd of=$(ls data/snapshots/*.snap | head -n 1) bs=1 seek=8 conv=notrunc";
+        let verify = "c wal verify data | grep 'data: DAMAGED'";
+        Shell::new().follow(&format!("$ tar -xzf '{archive}'\n$ {damage}\n$ {verify}"));
+    }
+}

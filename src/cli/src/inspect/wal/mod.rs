@@ -219,9 +219,12 @@ impl Verdict {
         let is_format = |problem: &WalError| {
             matches!(problem, WalError::OlderFormat { .. } | WalError::NewerFormat { .. })
         };
+        // No checksum covers a snapshot's format number. So if this release can read the identity, a snapshot with
+        // another number is damaged.
+        let is_identity_readable = report.identity.is_some();
         if report.problems.is_empty() {
             Self::Sound
-        } else if report.problems.iter().all(is_format) {
+        } else if !is_identity_readable && report.problems.iter().all(is_format) {
             Self::OtherFormat
         } else {
             Self::Damaged
