@@ -126,19 +126,24 @@ fn change_log(lab: &Lab, node: u64, from: &str, to: &str) {
 fn a_node_with_wrong_data_is_found_and_serves_no_clients() {
     let lab = Lab::up(3, Mode::Processes);
     lab.put("a", "right");
+    let third = lab.address(3);
+    let read = || lab.run(&["kv", "get", "a", "--serializable", "--endpoints", &third, "--timeout", "1s"]);
+    eventually("the node has the write", || (read().stdout == "right\n").then_some(()));
     lab.run(&["kill", "3"]).ok();
     change_log(&lab, 3, "right", "wrong");
-    lab.run(&["cluster", "restart", "3"]).ok();
-    let third = lab.address(3);
-    let read = || lab.run(&["kv", "get", "a", "--serializable", "--endpoints", &third]);
-    eventually("the node has executed its log", || (read().stdout == "wrong\n").then_some(()));
-    // The next leader compares the data.
-    lab.run(&["kill", "leader"]).ok();
-    lab.run(&["cluster", "restart"]).ok();
-    eventually("there is an alarm", || {
-        (lab.run(&["kv", "alarm", "list"]).stdout == "CORRUPT: the state of node 3 is wrong\n").then_some(())
-    });
-    eventually("the node refuses to serve", || (read().code != 0).then_some(()));
-    assert_eq!(crate::support::http(&lab.address(3), "GET /health", &[], "").0, 503);
+    lab.run(&["cluster", "restart", "3"]);
+    let alarms = || lab.run(&["kv", "alarm", "list"]).stdout;
+    eventually("there is an alarm", || (alarms() == "CORRUPT: the state of node 3 is wrong\n").then_some(()));
+
+    lab.run(&["kv", "alarm", "disarm"])
+        .fails(1, "error: the alarm CORRUPT stays: the state of node 3 is wrong\nhint: …");
+    assert_ne!(read().code, 0);
+    assert_eq!(crate::support::http(&third, "GET /health", &[], "").0, 503);
+    lab.run(&["cluster", "restart", "3", "--timeout", "2s"]);
+    assert_ne!(read().code, 0, "a restart does not help");
     assert_eq!(lab.get("a"), "right");
+
+    lab.run(&["member", "recover", "3", "--yes"]).ok();
+    eventually("the node serves again", || (read().stdout == "right\n").then_some(()));
+    assert_eq!(alarms(), "");
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use consensusctl_core::{Scheme, SecretKey};
-use consensusctl_wal::{RealDisk, file_owners, mark_spent, read_identity, small_file_owner};
+use consensusctl_wal::{RESULTS, RUNS, RealDisk, file_owners, mark_spent, read_identity, small_file_owner};
 use serde_json::Value;
 
 use crate::support::{CommandOutput, Lab, Mode, eventually, files, http};
@@ -97,8 +97,9 @@ fn damage_files(protocol: &'static str, stride: usize) {
     let intact = lab.dir.path().join("intact");
     copy(&cluster_dir, &intact);
     let mut cases = Vec::new();
-    // Nothing depends on the record of the runs.
-    for file in files(&lab.node_dir(1)).into_iter().filter(|file| !file.ends_with("runs")) {
+    // A node needs neither the record of its runs, nor that of its results.
+    let is_needed = |file: &PathBuf| !file.ends_with(RUNS) && !file.ends_with(RESULTS);
+    for file in files(&lab.node_dir(1)).into_iter().filter(is_needed) {
         let owner = file_owners(&RealDisk, &lab.node_dir(1)).remove(&file);
         assert!(
             owner.or_else(|| small_file_owner(&RealDisk, &file)).is_some(),

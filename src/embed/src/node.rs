@@ -17,7 +17,7 @@ use std::time::Duration;
 use consensusctl_core::machine::RestoreError;
 use consensusctl_core::transport::Subject;
 use consensusctl_core::{DataId, NodeId};
-use consensusctl_engine::OpenError;
+use consensusctl_engine::{CHECK_INTERVAL, OpenError};
 use consensusctl_net::tls::{ClientPolicy, Credentials};
 use consensusctl_node::{
     self as node, DEFAULT_REQUEST_TIMEOUT, Handle, NodeConfig, NodeFailure, new_data_id,
@@ -151,7 +151,7 @@ impl<M: StateMachine> Node<M> {
     }
 
     /// Waits until the node stops by itself, and returns the reason: for example a panic of the state machine, a fault of
-    /// its disk, or [`Error::Removed`].
+    /// its disk, a state that differs from that of the other members, or [`Error::Removed`].
     pub async fn failed(&self) -> Error {
         let mut state = self.state.clone();
         let failure = state.wait_for(Result::is_err).await.ok().and_then(|state| state.clone().err());
@@ -166,7 +166,14 @@ impl<M: StateMachine> Node<M> {
     }
 
     fn handle(&self) -> Result<Handle<Replicated>, CallError> {
-        self.state.borrow().clone().map_err(|error| CallError::NotExecuted(error.to_string()))
+        let handle =
+            self.state.borrow().clone().map_err(|error| CallError::NotExecuted(error.to_string()))?;
+        match handle.divergence() {
+            Some(divergence) => {
+                Err(CallError::NotExecuted(format!("the node serves no calls: {divergence}")))
+            }
+            None => Ok(handle),
+        }
     }
 }
 
@@ -204,11 +211,19 @@ async fn supervise(
     publish.send_modify(|state| *state = Err(error));
 }
 
-/// Waits until a node can no longer take part in the protocol with its files, and returns the reason.
+/// Waits until a node can no longer take part in the protocol with its files or its state, and returns the reason.
 async fn quarantine(handle: Handle<Replicated>) -> String {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let Ok(status) = handle.status(false).await else { continue };
+        if let Some(divergence) = status.divergence.filter(|divergence| divergence.is_certain) {
+            // The peers need this node's last results to find out whether they are wrong, too.
+            tokio::time::sleep(2 * CHECK_INTERVAL).await;
+            return format!(
+                "the node has diverged: {divergence}. Make `apply` deterministic, run the same program on all members, \
+                 and open the node again"
+            );
+        }
         let why = match status.quarantine {
             Some(fault) => fault.to_string(),
             None if status.replica.needs_key => status.replica.why.join("; "),
@@ -353,6 +368,11 @@ impl Starter {
                  start this node with the version that the cluster runs"
             );
             return Error::file(&data, why);
+        }
+        if let node::StartError::Open(OpenError::Replay(error)) = error {
+            let remedy =
+                "A state machine whose types or behaviour change needs a higher `VERSION` and a `migration`";
+            return Error::Node(format!("{error}. {remedy}"));
         }
         Error::Node(error.to_string())
     }

@@ -12,6 +12,7 @@ use consensusctl_core::{
     RequestStatus, SnapshotMeta, SnapshotSize, State, StateMachine, Ticket, probe,
 };
 
+use crate::consistency::{Results, SampleRequest, Sampler, SlotHash};
 use crate::dedup::{ApplyResult, apply_slot};
 use crate::snapshot_store::{KeptState, SnapshotWork};
 
@@ -44,6 +45,9 @@ pub enum ExecutorWork<M: StateMachine> {
 /// Replies with their requests. The alias keeps `derive(Default)` from requiring a default reply.
 type Replies<M> = Vec<(Ticket, <M as StateMachine>::Reply)>;
 
+/// What has become of each request in a slot.
+type SlotResults<M> = Vec<(RequestId, ApplyResult<<M as StateMachine>::Reply>)>;
+
 /// The results of the executor's work.
 #[derive(Debug, Default)]
 pub struct Executed<M: StateMachine> {
@@ -72,6 +76,8 @@ pub struct Executed<M: StateMachine> {
     pub snapshot_store: Vec<SnapshotWork>,
     /// The snapshot from a peer that was just processed, if any. The state is now at or beyond the snapshot's index.
     pub installed: Option<Installed>,
+    /// A copy of the state for the [`ConsistencyChecker`](crate::ConsistencyChecker), if its last request has asked for one.
+    pub sample: Option<Box<State<M>>>,
     /// Whether the caller must queue an [`ExecutorWork::Continue`]. At most one is queued at a time.
     pub unfinished: bool,
     /// The approximate size in bytes of the replies to commands in `answers` and `outcomes`.
@@ -137,6 +143,7 @@ pub struct Executor<M: StateMachine> {
     /// The state's peak size in bytes, used to notice when it shrinks. Reset whenever shrinkage is reported to the
     /// snapshot store.
     largest: usize,
+    sampler: Sampler,
 }
 
 /// The state at a checkpoint, before it has a digest.
@@ -168,6 +175,7 @@ impl<M: StateMachine> Executor<M> {
             reads: BTreeMap::new(),
             checkpoint: None,
             will_continue: false,
+            sampler: Sampler::default(),
         }
     }
 
@@ -218,30 +226,52 @@ impl<M: StateMachine> Executor<M> {
             let answered = if slot.index < next {
                 slot.proposals.iter().map(|proposal| (proposal.id, self.answered(proposal))).collect()
             } else {
-                self.apply(slot, observer)
+                let (answered, _) = self.apply(slot, observer);
+                if let Some(sample) = self.sampler.after_slot(&mut self.state) {
+                    done.sample = Some(Box::new(sample));
+                }
+                answered
             };
             self.answer(answered, done);
         }
         self.moved(done);
     }
 
-    fn apply(
-        &mut self,
-        slot: &Committed,
-        observer: &mut dyn Observer<M>,
-    ) -> Vec<(RequestId, ApplyResult<M::Reply>)> {
+    fn apply(&mut self, slot: &Committed, observer: &mut dyn Observer<M>) -> (SlotResults<M>, SlotHash) {
         self.epoch = slot.epoch;
         if let Some(configuration) = &slot.configuration {
             self.configuration = Arc::clone(configuration);
         }
-        apply_slot(&mut self.state, slot, self.fault_model, observer)
+        let results = apply_slot(&mut self.state, slot, self.fault_model, observer);
+        let hash = self.sampler.add_slot::<M>(slot, &results);
+        (results, hash)
     }
 
-    /// Executes the next slot from the log of a stopped node. Nobody waits for the slot's results.
+    /// Executes the next slot from the log of a stopped node. Nobody waits for the slot's results. Returns their hash, and
+    /// the new state.
     ///
     /// Background work is left for later, because the node should serve first.
-    pub(crate) fn replay(&mut self, slot: &Committed) {
-        self.apply(slot, &mut ());
+    pub(crate) fn replay(&mut self, slot: &Committed) -> (SlotHash, &mut State<M>) {
+        let (_, hash) = self.apply(slot, &mut ());
+        (hash, &mut self.state)
+    }
+
+    /// Returns an executor with a copy of the state, on which slots can be tried.
+    pub(crate) fn fork(&self) -> Self {
+        let configuration = Arc::clone(&self.configuration);
+        Self::new(
+            self.state.clone(),
+            self.fault_model,
+            self.origin,
+            configuration,
+            self.epoch,
+            self.piece_bytes,
+        )
+    }
+
+    /// Ends a round of the [`ConsistencyChecker`](crate::ConsistencyChecker): returns what was computed since the last one.
+    pub fn take_results(&mut self, request: SampleRequest) -> Results<M> {
+        self.sampler.take(request, &mut self.state, Arc::clone(&self.configuration))
     }
 
     /// Looks up the stored outcome of a proposal that is not executed because an installed snapshot already covers its
@@ -257,7 +287,7 @@ impl<M: StateMachine> Executor<M> {
     ///
     /// Under crash faults, only the commands that this node proposed are answered. Under BFT, the outcome of every
     /// command is reported to the protocol.
-    fn answer(&self, answered: Vec<(RequestId, ApplyResult<M::Reply>)>, done: &mut Executed<M>) {
+    fn answer(&self, answered: SlotResults<M>, done: &mut Executed<M>) {
         for (id, answered) in answered {
             match (self.fault_model, answered) {
                 (FaultModel::Byzantine, answered) => {
@@ -308,10 +338,7 @@ impl<M: StateMachine> Executor<M> {
             return; // A snapshot from a peer has overtaken it, or rolled the state back.
         }
         assert_eq!(index, applied, "a checkpoint is of the last slot executed");
-        // The table caches its digests, which a clone would otherwise compute again and again.
-        self.state.clients.digests();
-        let state =
-            State { applied, clients: self.state.clients.clone(), machine: self.state.clone_for_digest() };
+        let state = self.state.copy_for_digest();
         let checkpoint =
             Checkpoint { state, epoch: self.epoch, configuration: Arc::clone(&self.configuration) };
         match self.checkpoint.replace(checkpoint) {
@@ -357,6 +384,7 @@ impl<M: StateMachine> Executor<M> {
             self.epoch = meta.epoch;
             self.state = state;
             self.configuration = Arc::new(meta.configuration.clone());
+            self.sampler.on_replaced(*repair);
             observer.on_replaced(&self.state);
         }
         done.installed = Some(installed);

@@ -65,6 +65,9 @@
 //! * [`SnapshotStore`] owns the snapshots: the states kept in memory from checkpoint to release, the states saved to
 //!   disk, and the snapshots being received.
 //!
+//! Beside the stages, the [`ConsistencyChecker`] compares what the executor computes with what it has computed before a
+//! restart, and with what the peers compute.
+//!
 //! The engine is generic over the [`Protocol`](consensusctl_core::Protocol) and the
 //! [`StateMachine`](consensusctl_core::StateMachine). It applies each request at most once ([`apply_slot`]).
 //!
@@ -81,6 +84,7 @@
 
 mod attestation;
 mod backup;
+mod consistency;
 mod dedup;
 mod executor;
 mod leaderless;
@@ -94,6 +98,7 @@ mod unknown_commands;
 
 pub use attestation::Attestation;
 pub use backup::{Backup, BackupError, BackupOrigin, Convert, backup_parts, write_attestation, write_backup};
+pub use consistency::{CHECK_INTERVAL, ConsistencyChecker, ReplayError, Results, Round, SampleRequest};
 pub use dedup::{ApplyResult, apply_slot};
 pub use executor::{Executed, Executor, ExecutorWork, Installed, Query};
 pub use logger::{LogWork, Logged, Logger, RecordReader};

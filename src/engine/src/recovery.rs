@@ -7,16 +7,20 @@ use std::time::Duration;
 use consensusctl_core::machine::{Restore, RestoreError, is_housekeeping};
 use consensusctl_core::text::shell_path;
 use consensusctl_core::{
-    Attack, CommitPoint, Configuration, DataId, Decode, DecodeError, Epoch, FaultModel, FullProtocol, Index,
-    Keys, Lsn, NodeId, Protocol, RecoverError, Recovered, SecretKey, Setup, SnapshotMeta, State,
-    StateMachine, Time, WallTime, probe,
+    Attack, CommitPoint, Committed, Configuration, DataId, Decode, DecodeError, Epoch, FaultModel,
+    FullProtocol, Index, Keys, Lsn, NodeId, Protocol, RecoverError, Recovered, SecretKey, Setup,
+    SnapshotMeta, State, StateMachine, Time, WallTime, probe,
 };
 use consensusctl_wal::{
     DataDir, Disk, Identity, IncarnationStart, RollbackMarker, SnapshotReader, TornTail, WalError,
     WalOptions, is_partly_restored, is_spent, mark_spent,
 };
 
-use crate::{Executor, Logger, Sequencer, SnapshotStore, UndecodableSlot, check_slot};
+use crate::consistency::ReplayCheck;
+use crate::{
+    ConsistencyChecker, Executor, Logger, ReplayError, SampleRequest, Sequencer, SnapshotStore,
+    UndecodableSlot, check_slot,
+};
 
 /// The settings for opening a replica.
 #[derive(Clone, Debug)]
@@ -77,6 +81,8 @@ pub struct Opened<P: Protocol, M: StateMachine> {
     pub executor: Executor<M>,
     /// Saves, reads and receives snapshots.
     pub snapshot_store: SnapshotStore<M>,
+    /// Compares the executor's results with those of the peers.
+    pub consistency: ConsistencyChecker,
     /// Checks peers' messages.
     pub checker: P::Checker,
     /// Holds the lock on the directory for as long as the node runs.
@@ -125,6 +131,9 @@ pub enum OpenError {
     /// machine.
     #[error(transparent)]
     Undecodable(#[from] UndecodableSlot),
+    /// A command in the log has another result than it had before.
+    #[error(transparent)]
+    Replay(#[from] ReplayError),
     /// The protocol does not support this attack.
     #[error("{0}")]
     Attack(String),
@@ -209,18 +218,23 @@ pub fn open<P: FullProtocol, M: StateMachine>(
     let mut unreadable = None;
     let records = wal.reader().read(vec![log.records]).map(|record| decode::<P>(record?, &path));
     let records = Box::new(records.map_while(|record| record.map_err(|error| unreadable = Some(error)).ok()));
+    let (mut consistency, mut check) = ConsistencyChecker::open::<M>(&data_dir, P::FAULT_MODEL, config.now);
     let mut replayed = Ok(());
     let execute = Box::new(|slot| {
-        replayed = replayed.and_then(|()| check_slot(&executor.state().machine, &slot, P::FAULT_MODEL));
         if replayed.is_ok() {
-            executor.replay(&slot);
+            replayed = replay(&mut executor, &slot, P::FAULT_MODEL, &mut check);
         }
     });
+    let mut later = Vec::new();
+    let preview = Box::new(|slot| later.push(slot));
+    let next_lsn = log.next_lsn;
     let protocol =
-        P::recover(setup, Recovered { snapshot, snapshot_size, records, next_lsn: log.next_lsn, execute });
+        P::recover(setup, Recovered { snapshot, snapshot_size, records, next_lsn, execute, preview });
     unreadable.map_or(Ok(()), Err)?;
     replayed?;
     let mut protocol = protocol.map_err(|source| OpenError::Recover { path, source })?;
+    try_later_slots(&executor, &later, P::FAULT_MODEL, &mut check)?;
+    consistency.on_replayed(&executor.take_results(SampleRequest::default()), &check);
     protocol.set_attack(config.attack, is_housekeeping::<M>).map_err(OpenError::Attack)?;
     if let Some(committed) = config.committed.filter(|_| newer.is_none()) {
         protocol.remember(committed);
@@ -232,10 +246,41 @@ pub fn open<P: FullProtocol, M: StateMachine>(
         logger: Logger::new(wal, snapshot_size),
         executor,
         snapshot_store: SnapshotStore::new(snapshots, empty, P::FAULT_MODEL),
+        consistency,
         checker,
         data_dir,
         recovery,
     })
+}
+
+/// Executes a slot of the log, and compares its results with those from before the restart.
+fn replay<M: StateMachine>(
+    executor: &mut Executor<M>,
+    slot: &Committed,
+    fault_model: FaultModel,
+    check: &mut ReplayCheck,
+) -> Result<(), OpenError> {
+    check_slot(&executor.state().machine, slot, fault_model)?;
+    let (hash, state) = executor.replay(slot);
+    Ok(check.check(hash, state)?)
+}
+
+/// Replays those of the `later` slots that were executed before the restart, although the log does not say that they
+/// are committed. The protocol will commit them again, so this uses a copy of the state.
+fn try_later_slots<M: StateMachine>(
+    executor: &Executor<M>,
+    later: &[Committed],
+    fault_model: FaultModel,
+    check: &mut ReplayCheck,
+) -> Result<(), OpenError> {
+    let mut copy = None;
+    for slot in later {
+        if !check.covers(slot.index) {
+            break;
+        }
+        replay(copy.get_or_insert_with(|| executor.fork()), slot, fault_model, check)?;
+    }
+    Ok(())
 }
 
 /// [`Restore::decode`] or [`Restore::decode_trusted`].

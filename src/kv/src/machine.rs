@@ -8,6 +8,7 @@ use consensusctl_core::{
     Configuration, Decode, Digest, Encode, FaultModel, Index, Proposal, State, StateMachine,
 };
 
+use crate::mvcc::bucket::BucketSlot;
 use crate::snapshot::restore::Restore;
 use crate::snapshot::{FORMAT, StoreSnapshot};
 use crate::{Payload, Read, Reply, Response, Store};
@@ -103,6 +104,10 @@ impl StateMachine for Store {
 
     fn prepare_digest(&self) -> bool {
         self.mvcc.tree.hash_some(self.config.background_step)
+    }
+
+    fn is_intact(&self) -> bool {
+        self.mvcc.tree.filled_buckets().all(|(_, bucket)| bucket.slots().iter().all(BucketSlot::is_intact))
     }
 
     fn differing_field(&self, other: &Self) -> Option<&'static str> {

@@ -9,12 +9,12 @@ use std::time::Duration;
 use consensusctl_coordination::MemberTracker;
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{
-    Attack, Index, Input, LostCommit, Message as _, NodeId, Pressure, Protocol, RejectReason, Rejection,
-    Role, Shortage, SnapshotSize, StateMachine, Status, Ticket, Time, TraceEvent,
+    Attack, FaultModel, Index, Input, LostCommit, Message as _, NodeId, Pressure, Protocol, RejectReason,
+    Rejection, Role, Shortage, SnapshotSize, StateMachine, Status, Ticket, Time, TraceEvent,
 };
 use consensusctl_engine::{
-    ClientCall, CoreInput, CoreLoop, CoreOutput, Effects, Event, ExecutorWork, LogJob, ReplyChannel as _,
-    SegmentJob, Sequencer,
+    CHECK_INTERVAL, ClientCall, CoreInput, CoreLoop, CoreOutput, Effects, Event, ExecutorWork, LogJob,
+    ReplyChannel as _, Round, SegmentJob, Sequencer,
 };
 use consensusctl_net::transport::{Gate, Inbox, InboxSender, LinkEvents, Links, Received};
 use consensusctl_telemetry::scene::{LogView, NodeInspection, Sample};
@@ -30,6 +30,7 @@ use crate::messages::{
 };
 use crate::reply::Responder;
 use crate::runtime::clock::{Clock, unix_micros, wall_time};
+use crate::runtime::consistency::Consistency;
 use crate::runtime::counters::NodeCounters;
 use crate::runtime::quarantine::Quarantine;
 use crate::runtime::transfers::TransferMeter;
@@ -85,6 +86,9 @@ pub(crate) struct Core<P: Wire, M: StateMachine> {
     /// before a restart. The cluster has probably lost that write.
     pub(crate) lost: Option<Index>,
     pub(crate) quarantine: Arc<Quarantine>,
+    pub(crate) consistency: Arc<Consistency>,
+    /// When the last round of the consistency check began.
+    pub(crate) checked: Time,
     /// The channel on which the core reports a failure that stops the node.
     pub(crate) failed: watch::Sender<Option<NodeFailure>>,
     pub(crate) clock: Clock,
@@ -145,7 +149,29 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
             if self.dispatch_effects().is_err() && !self.quarantine.has_begun() {
                 return; // A thread has ended and logged why; the node is stopping.
             }
+            self.check_consistency();
         }
+    }
+
+    /// Announces the outcome of the last round of the consistency check, acts on it, and begins the next round.
+    ///
+    /// Like [`sample`](Self::sample), this needs no timer.
+    fn check_consistency(&mut self) {
+        let now = self.clock.now();
+        if now.since(self.checked) < CHECK_INTERVAL {
+            return;
+        }
+        self.checked = now;
+        let (report, divergence) = self.consistency.report();
+        self.links.announce_results(report, divergence.is_some());
+        // A BFT replica stays in the protocol, which trusts no single replica, and repairs its state.
+        if P::FAULT_MODEL == FaultModel::Crash && divergence.is_some_and(|found| found.is_certain) {
+            return self.quarantine.begin_for_divergence();
+        }
+        let snapshot = Index(self.sequencer.status().snapshot);
+        // If the apply thread has ended, it has logged why.
+        let _ =
+            self.work.apply.send(ToApply::Check(Round { reports: self.links.results_of_peers(), snapshot }));
     }
 
     /// Adjusts the links after a membership change, and ends the node if it is a former member.
@@ -265,7 +291,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         true
     }
 
-    /// Handles a batch of inputs after a storage fault has put the node into quarantine. Answers status requests,
+    /// Handles a batch of inputs after a fault has put the node into quarantine. Answers status requests,
     /// rejects all client calls, and dispatches no effects of the protocol.
     fn process_in_quarantine(&mut self, batch: &mut InputBatch<P, M>) {
         batch.reports.clear();
@@ -289,11 +315,13 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
 
     /// Returns the replica's status in the protocol.
     ///
-    /// A node that is quarantined after a storage fault reports itself as a follower without a leader or peers, because
+    /// A node that is quarantined reports itself as a follower without a leader or peers, because
     /// its knowledge of the cluster is outdated.
     fn replica_status(&self) -> Status {
         let status = self.sequencer.status();
-        let Some(fault) = self.quarantine.fault() else { return status };
+        if !self.quarantine.has_begun() {
+            return status;
+        }
         Status {
             role: Role::Follower,
             leader: None,
@@ -301,7 +329,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
             needs_key: false,
             peers: Vec::new(),
             suspicions: Vec::new(),
-            why: vec![format!("is quarantined: {fault}")],
+            why: self.quarantine.fault().iter().map(|fault| format!("is quarantined: {fault}")).collect(),
             ..status
         }
     }
@@ -317,6 +345,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
                 let _ = reply.send(NodeStatus {
                     replica: status,
                     quarantine: self.quarantine.fault().cloned(),
+                    divergence: self.consistency.divergence(),
                     disk_full: self.sequencer.pressure() == Pressure::Full(Shortage::Disk),
                     counters: self.counters.totals(self.links.counters()),
                     attack: self.attack.clone(),

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consensusctl_core as consensus;
+use consensusctl_core::machine::Divergence;
 use consensusctl_core::text::joined;
 use consensusctl_core::{
     Attack, Configuration, Digest, FaultModel, Index, NodeId, Proofs, RejectReason, Rejection, Signature,
@@ -28,6 +29,7 @@ use crate::config::{Member, NodeConfig, version};
 use crate::messages::{ApplyProgress, ControlRequest, CoreRequest, ToApply};
 use crate::reply::{NodeError, NodeReply, ReplyReceiver, RequestGuard, Responder};
 use crate::runtime::clock::{Clock, wall_time};
+use crate::runtime::consistency::Consistency;
 use crate::runtime::counters::{NodeCounters, Timings, free_bytes, total_bytes};
 use crate::runtime::quarantine::Quarantine;
 
@@ -81,6 +83,7 @@ pub(crate) struct Parts<M: StateMachine> {
     pub(crate) handshake: Arc<SharedHandshake>,
     pub(crate) disk: DiskFaults,
     pub(crate) quarantine: Arc<Quarantine>,
+    pub(crate) consistency: Arc<Consistency>,
     pub(crate) marker_fault: watch::Receiver<Option<StorageFault>>,
 }
 
@@ -161,7 +164,13 @@ impl<M: StateMachine> Handle<M> {
     /// Whether the node has found a fault in its files. A quarantined node rejects commands and linearizable reads, and
     /// takes no part in the protocol. Its state can still be read, and its [status](Self::status) names the file.
     pub fn is_quarantined(&self) -> bool {
-        self.shared.parts.quarantine.has_begun()
+        self.shared.parts.quarantine.fault().is_some()
+    }
+
+    /// Set while the node rejects all commands and reads, because it has computed something else than its peers.
+    pub fn divergence(&self) -> Option<Divergence> {
+        let consistency = &self.shared.parts.consistency;
+        if consistency.has_diverged() { consistency.divergence() } else { None }
     }
 
     /// Whether faults may be injected.
@@ -271,6 +280,9 @@ impl<M: StateMachine> Handle<M> {
     }
 
     fn admit(&self) -> Result<ReplyChannel<M::Reply>, NodeError> {
+        if self.shared.parts.consistency.has_diverged() {
+            return Err(rejected(RejectReason::NoLeader));
+        }
         let (mut reply, answer) = Responder::admit(&self.shared.permits, &self.shared.parts.counters)
             .ok_or_else(|| rejected(RejectReason::TooManyRequests))?;
         reply.held.clone_from(&self.held);

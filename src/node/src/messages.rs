@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use consensusctl_core::{Attack, Configuration, Digest, Index, NodeId, Proofs, State, StateMachine, Ticket};
-use consensusctl_engine::{ClientCall, Executor, ExecutorWork, LogJob, Query, SegmentJob, SnapshotWork};
+use consensusctl_engine::{
+    ClientCall, Executor, ExecutorWork, LogJob, Query, Results, Round, SegmentJob, SnapshotWork,
+};
 use consensusctl_telemetry::scene::NodeInspection;
 use consensusctl_telemetry::{Histogram, LinkReport, NodeStatus};
 use tokio::sync::oneshot;
@@ -110,8 +112,16 @@ pub(crate) enum ToApply<M: StateMachine> {
     Inspect(StateReader<M>),
     /// Runs the given reader on a clone of the state, on the query thread.
     Scan(StateReader<M>),
+    /// Begins a round of the consistency check.
+    Check(Round),
     /// Ends the apply thread.
     Stop,
+}
+
+/// Messages to the thread of the consistency check. The channel closes when the apply thread ends.
+pub(crate) enum ToChecker<M> {
+    Sample(State<M>),
+    Round(Round, Results<M>),
 }
 
 /// Messages to the query thread: what to read, and where to send it. The channel closes when the apply thread ends.

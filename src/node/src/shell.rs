@@ -27,6 +27,7 @@ use crate::failure::NodeFailure;
 use crate::handle::{Handle, Parts};
 use crate::messages::{ApplyProgress, QuietProgress, ToApply, ToLog, ToSegments, ToSnapshotStore};
 use crate::runtime::clock::{Clock, unix_micros, wall_time};
+use crate::runtime::consistency::Consistency;
 use crate::runtime::counters::NodeCounters;
 use crate::runtime::quarantine::Quarantine;
 use crate::runtime::spawn::{Stages, spawn, spawn_core, start_threads};
@@ -132,6 +133,7 @@ impl<M: StateMachine> Node<M> {
             gate: gate.clone(),
             killed: killed.clone(),
             quarantine: quarantine.clone(),
+            consistency: Arc::new(Consistency::default()),
             epoch: Arc::new(AtomicU64::new(opened.sequencer.status().epoch)),
             clock,
             counters: counters.clone(),
@@ -139,7 +141,9 @@ impl<M: StateMachine> Node<M> {
             runtime: tokio::runtime::Handle::current(),
             leader_timeout,
         });
-        let Opened { sequencer, logger, executor, snapshot_store, checker, data_dir, .. } = opened;
+        let Opened { sequencer, logger, executor, snapshot_store, consistency, checker, data_dir, .. } =
+            opened;
+        context.consistency.publish(&consistency, consistency.request(clock.now()));
         recorder.note(LifecycleFact::Started { found: None, role: None });
 
         let faults = LinkFaults::new(rand::random());
@@ -162,8 +166,15 @@ impl<M: StateMachine> Node<M> {
         observer.on_idle(executor.state());
         let (publish_progress, progress) = watch::channel(ApplyProgress::of(&executor));
         let data_dir = Arc::new(data_dir);
-        let stages =
-            Stages { logger, log_loop, executor, observer, snapshot_store, data_dir: data_dir.clone() };
+        let stages = Stages {
+            logger,
+            log_loop,
+            executor,
+            observer,
+            snapshot_store,
+            consistency,
+            data_dir: data_dir.clone(),
+        };
         let (mut threads, work) = start_threads(config.id, &context, stages, publish_progress, &failed)?;
         let lost = commits.lost;
         let commits = SharedCommits::new(commits);
@@ -196,6 +207,8 @@ impl<M: StateMachine> Node<M> {
             commits,
             lost,
             quarantine: quarantine.clone(),
+            consistency: context.consistency.clone(),
+            checked: clock.now(),
             failed: failed.clone(),
             clock,
             gate: gate.clone(),
@@ -230,6 +243,7 @@ impl<M: StateMachine> Node<M> {
             handshake,
             disk: disk.clone(),
             quarantine,
+            consistency: context.consistency.clone(),
             marker_fault,
         };
         let clients = config.clients;

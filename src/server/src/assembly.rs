@@ -44,7 +44,7 @@ use crate::etcd::watch::WatchService;
 use crate::listener::middleware::Offers;
 use crate::listener::{Port, ServerParts, serve_ports};
 use crate::node::Node;
-use crate::node::corruption_check::check_for_corruption;
+use crate::node::lost_writes::report_lost_writes;
 use crate::service::SharedService;
 use crate::upstream::gateway::GatewayUpstream;
 use crate::upstream::gateway::forwarder::{GatewayConfig, follow_members};
@@ -135,7 +135,7 @@ pub fn serve(
     let service =
         SharedService::start(upstream, queues, handle.api_settings(), Arc::clone(handle.activity()));
     let replica = Arc::new(NodeChecks::new(handle.clone(), Arc::clone(&service)));
-    let tasks = JoinSet::from_iter([check_for_corruption(handle.clone())]);
+    let tasks = JoinSet::from_iter([report_lost_writes(handle.clone())]);
     let stop = watch::Sender::new(false);
     let routes = with_clients(node.replica.peer_routes(), &service, &stop)
         .add_service(ControlServiceServer::new(Control { node: handle }));

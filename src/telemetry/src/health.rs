@@ -154,6 +154,8 @@ pub struct LinkReport {
     pub clock_offset_ms: i64,
     /// The highest index that the peer claims to have executed, as of about a second ago.
     pub applied: u64,
+    /// Whether the peer says that it has [diverged](NodeStatus::divergence).
+    pub has_diverged: bool,
     /// What the peer says about itself.
     pub advertised: Advertised,
 }
@@ -388,11 +390,11 @@ impl NodeStatus {
             has_alarm(AlarmReport::CORRUPT, None)
                 .then(|| "the nodes' data differs, so writes are refused".to_owned()),
         );
-        report(
-            ProblemKind::Corrupt,
-            has_alarm(AlarmReport::CORRUPT, Some(self.id))
-                .then(|| "its data is corrupt, so it refuses clients".to_owned()),
-        );
+        let corruption = match self.divergence {
+            Some(divergence) => Some(divergence.to_string()),
+            None => has_alarm(AlarmReport::CORRUPT, Some(self.id)).then(|| "its data is corrupt".to_owned()),
+        };
+        report(ProblemKind::Corrupt, corruption.map(|why| format!("{why}, so it refuses clients")));
         let days = self
             .certificate_days
             .filter(|_| self.certificate_is_due)

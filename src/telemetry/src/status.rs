@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
+use consensusctl_core::machine::Divergence;
 use consensusctl_core::{
     Attack, AttackKind, Configuration, Conviction, Member, MemberRole, NodeId, Role, Status,
 };
@@ -67,6 +68,8 @@ pub struct NodeStatus {
     pub disk_full: bool,
     /// The fault that has put the node into quarantine, where it takes no part in the protocol.
     pub quarantine: Option<StorageFault>,
+    /// Set while the node serves no clients, because it has computed something else than its peers.
+    pub divergence: Option<Divergence>,
     /// Why the node cannot write its rollback marker, the file that reveals if its data was replaced with an older
     /// copy.
     pub marker_fault: Option<StorageFault>,

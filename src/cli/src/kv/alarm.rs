@@ -7,7 +7,7 @@ use consensusctl_kv::{Alarm, AlarmKind, AlarmOp};
 use serde_json::json;
 
 use super::failure::KvFailure;
-use crate::{CliResult, Output};
+use crate::{CliError, CliResult, Output};
 
 #[derive(Subcommand, Clone, Copy, Debug)]
 pub(super) enum AlarmCommand {
@@ -28,12 +28,23 @@ pub(super) async fn run(command: AlarmCommand, client: &Client, out: &mut Output
             print(out, &alarms, |alarm| format!("{}: {}", name(alarm.kind), meaning(*alarm)))?;
         }
         AlarmCommand::Disarm { node } => {
+            let chosen: Vec<_> =
+                alarms.into_iter().filter(|alarm| node.is_none_or(|id| id == alarm.member)).collect();
             let mut disarmed = Vec::new();
-            // The alarm of a full disk cannot be disarmed. It clears when there is space again.
-            for alarm in alarms.into_iter().filter(|alarm| node.is_none_or(|id| id == alarm.member)) {
-                disarmed.extend(client.alarm(AlarmOp::Disarm(alarm)).await?);
+            for alarm in &chosen {
+                disarmed.extend(client.alarm(AlarmOp::Disarm(*alarm)).await?);
             }
             print(out, &disarmed, |alarm| format!("disarmed {}", name(alarm.kind)))?;
+            // A full disk and a wrong state have alarms that last as long as their cause.
+            if chosen.len() > disarmed.len()
+                && let Some(alarm) =
+                    client.alarm(AlarmOp::List).await?.iter().find(|alarm| chosen.contains(alarm))
+            {
+                let message = format!("the alarm {} stays: {}", name(alarm.kind), meaning(*alarm));
+                return Err(CliError::failed(message)
+                    .hint("run `consensusctl doctor` for the remedy")
+                    .into());
+            }
         }
     }
     Ok(())

@@ -135,8 +135,10 @@ impl Obstacle {
     /// Returns the reason why a node with `problem` must refuse calls; `None` if it can keep serving them.
     fn of(problem: ProblemKind, status: &NodeStatus, fault_model: FaultModel) -> Option<Self> {
         match problem {
-            // A BFT replica replaces a wrong state by itself.
-            ProblemKind::Corrupt => (fault_model == FaultModel::Crash).then_some(Self::Corrupt),
+            // A BFT replica relies on its own finding, not on an alarm that someone has raised.
+            ProblemKind::Corrupt => {
+                (fault_model == FaultModel::Crash || status.divergence.is_some()).then_some(Self::Corrupt)
+            }
             // A disk that is only nearly full still takes the deletions that free it.
             ProblemKind::FullDisk => status.disk_full.then_some(Self::FullDisk),
             ProblemKind::Quarantined => Some(Self::Quarantined),

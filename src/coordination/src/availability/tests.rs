@@ -98,7 +98,11 @@ fn each_obstacle_has_a_description_and_ends_only_the_calls_that_it_hinders() {
 }
 
 #[test]
-fn corrupt_data_is_no_obstacle_for_a_replica_that_repairs_itself() {
+fn under_bft_only_a_replicas_own_finding_of_corrupt_data_is_an_obstacle() {
+    let divergence =
+        Some(consensusctl_core::machine::Divergence { index: consensusctl_core::Index(7), is_certain: true });
+    let diverged = NodeStatus { divergence, ..NodeStatus::default() };
+    assert_eq!(Obstacle::of(ProblemKind::Corrupt, &diverged, FaultModel::Byzantine), Some(Obstacle::Corrupt));
     let obstacle = |fault_model| Obstacle::of(ProblemKind::Corrupt, &NodeStatus::default(), fault_model);
     assert_eq!([FaultModel::Crash, FaultModel::Byzantine].map(obstacle), [Some(Obstacle::Corrupt), None]);
 }

@@ -18,6 +18,7 @@
 //! `snapshot` and this file import each other, because [`StateMachine`] and [`Restore`] name each other's types.
 
 mod clients;
+mod divergence;
 mod hasher;
 mod reply_cache;
 mod simple;
@@ -33,6 +34,7 @@ pub use clients::{
     ClientTable, INCARNATION_REPLY_BYTES, MAX_INCARNATIONS, REPLY_WINDOW, REQUEST_WINDOW, TablePart,
     TablePartId, TablePlace,
 };
+pub use divergence::Divergence;
 pub use hasher::Hasher;
 pub use reply_cache::{Lookup, ReplyCache, ReplyLimits};
 pub use simple::SimpleStateMachine;
@@ -50,7 +52,7 @@ pub trait StateMachine: Clone + Debug + Default + Send + Sync + 'static {
     type Command: Sync;
     /// A request that only reads.
     type Query: Debug + Send + 'static;
-    /// The result of a command or a query. Under BFT, clients compare the encoded replies of several replicas.
+    /// The result of a command or a query. Replicas compare the encoded replies to commands, and under BFT clients do, too.
     type Reply: Encode + Decode + Clone + Debug + Send + 'static;
     /// Rebuilds a state from the pieces of a [`snapshot`](Self::snapshot).
     type Restore: Restore<Self>;
@@ -155,6 +157,12 @@ pub trait StateMachine: Clone + Debug + Default + Send + Sync + 'static {
         true
     }
 
+    /// Whether the data still matches the hashes that the state machine has cached for it. A memory error would not
+    /// show in a [`digest`](Self::digest) that relies on such hashes. This is called once an hour, on a clone.
+    fn is_intact(&self) -> bool {
+        true
+    }
+
     /// Names a field in which this state machine differs from `other`; `None` if no difference is known.
     ///
     /// The simulator uses this method to judge digests and snapshots, so the method must use neither. Compare derived
@@ -214,6 +222,18 @@ impl<M: StateMachine> State<M> {
     /// The digest of the state: see [`StateMachine::digest`].
     pub fn digest(&mut self) -> Digest {
         M::digest(self)
+    }
+
+    /// Clones the state in order to compute the clone's digest: see [`StateMachine::clone_for_digest`].
+    #[must_use]
+    pub fn copy_for_digest(&mut self) -> Self {
+        // The table caches its digests, which a clone would otherwise compute again and again.
+        self.clients.digests();
+        Self {
+            applied: self.applied,
+            clients: self.clients.clone(),
+            machine: self.machine.clone_for_digest(),
+        }
     }
 
     /// Names a field in which this state differs from `other`: see [`StateMachine::differing_field`].

@@ -103,6 +103,11 @@ pub struct Recovered<'a, R> {
     /// avoids holding all those slots in memory. After recovery, [`Output::committed`](super::Output::committed)
     /// continues with the next slot.
     pub execute: Box<dyn FnMut(Committed) + 'a>,
+    /// A callback for the slots in the log after those passed to `execute`, in order, whether or not they are committed.
+    ///
+    /// The replica may have executed these slots before it stopped. If so, the engine executes them on a copy of the
+    /// state, and refuses to start if their results have changed. A protocol need not call this.
+    pub preview: Box<dyn FnMut(Committed) + 'a>,
 }
 
 /// The default is what a replica recovers from an empty disk: no snapshot and no log records.
@@ -114,6 +119,7 @@ impl<'a, R: 'a> Default for Recovered<'a, R> {
             records: Box::new(std::iter::empty()),
             next_lsn: Lsn::ZERO.next(),
             execute: Box::new(drop),
+            preview: Box::new(drop),
         }
     }
 }

@@ -4,7 +4,8 @@ use twox_hash::XxHash3_128;
 
 use crate::Proposal;
 
-/// A hash: different contents almost certainly have different values. It is the same on every machine.
+/// A hash: different contents almost certainly have different values. It is the same on every machine, and nodes
+/// store it, so it must never change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Fingerprint(u64);
 

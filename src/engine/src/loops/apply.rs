@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::marker::PhantomData;
 
 use consensusctl_core::machine::Observer;
-use consensusctl_core::{FaultModel, Index, Input, Protocol, RejectReason, Rejection, StateMachine, Ticket};
+use consensusctl_core::{
+    FaultModel, Index, Input, Protocol, RejectReason, Rejection, State, StateMachine, Ticket,
+};
 
 use super::calls::{ReplyChannel, take_awaited};
 use crate::executor::{Executed, Executor, ExecutorWork, Query};
@@ -30,6 +32,8 @@ pub enum ApplyOutput<P: Protocol, M: StateMachine, C> {
     Reject(C, Rejection),
     /// Work for the snapshot store.
     Snapshot(SnapshotWork),
+    /// A state for the [`ConsistencyChecker`](crate::ConsistencyChecker) to hash.
+    Sample(Box<State<M>>),
     /// A report for the core loop.
     Report(Event<P::Message>),
 }
@@ -115,6 +119,9 @@ impl<P: Protocol, C: ReplyChannel> ApplyLoop<P, C> {
         }
         for work in done.snapshot_store.drain(..) {
             emit(ApplyOutput::Snapshot(work));
+        }
+        if let Some(state) = done.sample.take() {
+            emit(ApplyOutput::Sample(state));
         }
         if let Some(installed) = done.installed.take() {
             emit(ApplyOutput::Report(Event::Installed(installed)));

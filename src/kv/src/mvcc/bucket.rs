@@ -108,6 +108,11 @@ impl BucketSlot {
         self.chain.get_or_init(|| self.history.chain(&HashPrefix::hash(self.history.key())))
     }
 
+    /// Whether the key and its versions still have the hash that was computed when they were written.
+    pub(crate) fn is_intact(&self) -> bool {
+        *self.chain() == self.history.chain(&HashPrefix::hash(self.history.key()))
+    }
+
     fn push(&mut self, content: &Content<&[u8]>) {
         if let Some(chain) = self.chain.get_mut() {
             *chain = content.link(chain);

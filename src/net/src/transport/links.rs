@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use consensusctl_coordination::AddressBook;
 use consensusctl_core::transport::{Identity, Subject, Wire};
 use consensusctl_core::{Configuration, Keys, NodeId};
@@ -210,6 +211,20 @@ impl<P: Wire> Links<P> {
     /// Tells the peers the highest index that this replica has executed.
     pub fn announce_applied(&self, index: u64) {
         self.sender.send_modify(|sender| sender.applied = index);
+    }
+
+    /// Tells the peers what this replica's consistency check reports, and whether the check has found a divergence.
+    pub fn announce_results(&self, results: Bytes, has_diverged: bool) {
+        self.sender.send_modify(|sender| {
+            sender.results = results;
+            sender.has_diverged = has_diverged;
+        });
+    }
+
+    /// What each peer has last [announced](Self::announce_results); empty if the peer has announced nothing.
+    pub fn results_of_peers(&self) -> Vec<(NodeId, Bytes)> {
+        let of = |id: &NodeId| Some((*id, self.shared.peers.get(*id)?.heartbeats.results()));
+        self.dialers.keys().filter_map(of).collect()
     }
 
     /// The links that are currently refused, by a peer or by this replica, and why: one sentence each.

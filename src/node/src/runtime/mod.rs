@@ -1,6 +1,7 @@
 //! The threads of a node, its clock, counters and quarantine, and the runtime that serves clients.
 
 pub(crate) mod clock;
+pub(crate) mod consistency;
 pub(crate) mod counters;
 pub(crate) mod quarantine;
 pub(crate) mod spawn;

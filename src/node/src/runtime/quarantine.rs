@@ -1,7 +1,10 @@
-//! [`Quarantine`]: the state of a node that can no longer rely on its files.
+//! [`Quarantine`]: the state of a node that can no longer rely on its files, or on its state machine.
 //!
 //! Any storage error other than a shortage puts a node into quarantine, until its process ends. The node does not exit,
 //! because its memory may hold the last copy of the data.
+//!
+//! Under crash faults, so does a certain divergence: the others would believe the node's snapshots and its votes on
+//! leases. The node does not exit, because the others still need its results to judge their own.
 //!
 //! # Invariants
 //!
@@ -11,6 +14,7 @@
 
 use std::path::Path;
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;
 
@@ -28,26 +32,32 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// This amounts to 4 MiB per second, which leaves nearly all of the disk's bandwidth to the log.
 const SCRUB_BYTES: u64 = 2 << 20;
 
-/// Records whether a storage fault has put the node into quarantine. A quarantined node takes no part in the protocol,
+/// Records whether a fault has put the node into quarantine. A quarantined node takes no part in the protocol,
 /// but its state can still be read.
 #[derive(Debug)]
 pub(crate) struct Quarantine {
     disk: GuardedDisk,
     fault: OnceLock<StorageFault>,
+    has_diverged: AtomicBool,
 }
 
 impl Quarantine {
     pub(crate) fn new(disk: GuardedDisk) -> Self {
-        Self { disk, fault: OnceLock::new() }
+        Self { disk, fault: OnceLock::new(), has_diverged: AtomicBool::new(false) }
     }
 
-    /// The first fault; `None` while the node is not in quarantine.
+    /// The first fault in the node's files.
     pub(crate) fn fault(&self) -> Option<&StorageFault> {
         self.fault.get()
     }
 
     pub(crate) fn has_begun(&self) -> bool {
-        self.fault().is_some()
+        self.fault().is_some() || self.has_diverged.load(Ordering::Relaxed)
+    }
+
+    /// Puts the node into quarantine because its state is wrong.
+    pub(crate) fn begin_for_divergence(&self) {
+        self.has_diverged.store(true, Ordering::Relaxed);
     }
 
     /// Puts the node into quarantine because of a storage error. If the error is not about a faulty file, returns it as

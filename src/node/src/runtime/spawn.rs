@@ -6,11 +6,12 @@ use std::thread::JoinHandle;
 
 use consensusctl_core::machine::Observer;
 use consensusctl_core::{NodeId, Protocol, StateMachine};
-use consensusctl_engine::{Executor, LogLoop, Logger, SnapshotStore};
+use consensusctl_engine::{ConsistencyChecker, Executor, LogLoop, Logger, SnapshotStore};
 use consensusctl_wal::DataDir;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
+use super::consistency::run_checker;
 use super::threads::{self, ApplyChannels, ThreadContext};
 use crate::core::Work;
 use crate::failure::NodeFailure;
@@ -23,6 +24,7 @@ pub(crate) struct Stages<M: StateMachine> {
     pub(crate) executor: Executor<M>,
     pub(crate) observer: Box<dyn Observer<M> + Send>,
     pub(crate) snapshot_store: SnapshotStore<M>,
+    pub(crate) consistency: ConsistencyChecker,
     pub(crate) data_dir: Arc<DataDir>,
 }
 
@@ -34,7 +36,8 @@ pub(crate) fn start_threads<P: Protocol, M: StateMachine>(
     progress: watch::Sender<ApplyProgress>,
     failed: &watch::Sender<Option<NodeFailure>>,
 ) -> std::io::Result<(Vec<JoinHandle<()>>, Work<M>)> {
-    let Stages { logger, log_loop, executor, mut observer, snapshot_store, data_dir } = stages;
+    let Stages { logger, log_loop, executor, mut observer, snapshot_store, consistency, data_dir } = stages;
+    let (to_checker, for_checker) = mpsc::channel();
     let (to_log, for_log) = mpsc::channel();
     let (to_apply, for_apply) = mpsc::channel();
     let (to_queries, for_queries) = mpsc::channel();
@@ -48,6 +51,15 @@ pub(crate) fn start_threads<P: Protocol, M: StateMachine>(
         move || {
             threads::run_segments(&context, &reader, &for_segments, &log)
                 .or_else(|error| context.on_storage_error(&error))
+        }
+    })?;
+    let checker_thread = spawn(format!("check-{id}"), failed.clone(), {
+        let context = context.clone();
+        let data_dir = data_dir.clone();
+        move || {
+            let _locked = data_dir;
+            run_checker(&context, consistency, &for_checker);
+            Ok(())
         }
     })?;
     let log_thread = spawn(format!("log-{id}"), failed.clone(), {
@@ -67,6 +79,7 @@ pub(crate) fn start_threads<P: Protocol, M: StateMachine>(
         let channels = ApplyChannels {
             apply: work.apply.clone(),
             queries: to_queries,
+            checker: to_checker,
             snapshot_store: work.snapshot_store.clone(),
             progress,
         };
@@ -90,7 +103,7 @@ pub(crate) fn start_threads<P: Protocol, M: StateMachine>(
                 .or_else(|error| context.on_storage_error(&error))
         }
     })?;
-    Ok((vec![log_thread, segment_thread, apply_thread, query_thread, snapshot_thread], work))
+    Ok((vec![log_thread, segment_thread, apply_thread, query_thread, snapshot_thread, checker_thread], work))
 }
 
 /// Spawns the task that runs the node's protocol core.

@@ -15,7 +15,8 @@ use consensusctl_core::text::counted;
 use consensusctl_core::{Committed, Input, Pressure, Protocol, SnapshotMeta, StateMachine, Time};
 use consensusctl_engine::{
     ApplyLoop, ApplyOutput, Event, Executed, Executor, ExecutorWork, LogJob, LogLoop, Logger, RecordReader,
-    SegmentJob, SegmentLoop, SnapshotLoop, SnapshotOutput, SnapshotResult, SnapshotStore, UndecodableSlot,
+    Round, SampleRequest, SegmentJob, SegmentLoop, SnapshotLoop, SnapshotOutput, SnapshotResult,
+    SnapshotStore, UndecodableSlot,
 };
 use consensusctl_net::log_throttle::RepeatedWarning;
 use consensusctl_net::transport::Gate;
@@ -25,11 +26,14 @@ use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::watch;
 
 use super::clock::Clock;
+use super::consistency::Consistency;
 use super::counters::{NodeCounters, free_bytes};
 use super::quarantine::Quarantine;
 use crate::batches::{ReplyPace, answer_all};
 use crate::failure::NodeFailure;
-use crate::messages::{ApplyProgress, QuietProgress, ToApply, ToLog, ToQueries, ToSegments, ToSnapshotStore};
+use crate::messages::{
+    ApplyProgress, QuietProgress, ToApply, ToChecker, ToLog, ToQueries, ToSegments, ToSnapshotStore,
+};
 use crate::reply::{NodeReply, Responder};
 
 /// The time between two samples of the disk.
@@ -44,6 +48,7 @@ pub(crate) struct ThreadContext<P: Protocol> {
     /// Set when the node is killed: nothing more is written or sent.
     pub(crate) killed: Arc<AtomicBool>,
     pub(crate) quarantine: Arc<Quarantine>,
+    pub(crate) consistency: Arc<Consistency>,
     /// The replica's current epoch, which the core sets.
     pub(crate) epoch: Arc<AtomicU64>,
     pub(crate) clock: Clock,
@@ -64,7 +69,7 @@ impl<P: Protocol> ThreadContext<P> {
 
     /// Whether a thread may use the data directory: the node [`may_continue`](Self::may_continue), and is not in
     /// quarantine.
-    fn may_use_disk(&self) -> bool {
+    pub(super) fn may_use_disk(&self) -> bool {
         self.may_continue() && !self.quarantine.has_begun()
     }
 
@@ -211,6 +216,7 @@ pub(crate) struct ApplyChannels<M: StateMachine> {
     /// The apply thread's own queue, for work that is done in steps.
     pub(crate) apply: Sender<ToApply<M>>,
     pub(crate) queries: Sender<ToQueries<M>>,
+    pub(crate) checker: Sender<ToChecker<M>>,
     pub(crate) snapshot_store: Sender<ToSnapshotStore>,
     pub(crate) progress: watch::Sender<ApplyProgress>,
 }
@@ -293,7 +299,17 @@ pub(crate) fn run_apply<P: Protocol, M: StateMachine>(
                 // If the query thread has ended, it has logged why.
                 let _ = channels.queries.send(ToQueries::Scan(scan, executor.state().clone()));
             }
-            ToApply::Stop => return Ok(()),
+            // If the checker's thread has ended, the node is stopping or in quarantine.
+            ToApply::Check(round) => {
+                let results = executor.take_results(context.consistency.take_request());
+                let _ = channels.checker.send(ToChecker::Round(round, results));
+                continue;
+            }
+            ToApply::Stop => {
+                let results = executor.take_results(SampleRequest::LAST);
+                let _ = channels.checker.send(ToChecker::Round(Round::default(), results));
+                return Ok(());
+            }
         }
         finish_round(context, &mut apply_loop, &executor, observer, &mut done, channels, &mut pace);
     }
@@ -370,6 +386,9 @@ fn deliver<P: Protocol, M: StateMachine>(
         ApplyOutput::Reject(reply, rejection) => reply.send(Err(rejection.into())),
         ApplyOutput::Snapshot(work) => {
             let _ = channels.snapshot_store.send(ToSnapshotStore::Work(work));
+        }
+        ApplyOutput::Sample(state) => {
+            let _ = channels.checker.send(ToChecker::Sample(*state));
         }
         ApplyOutput::Report(report) => context.report(report),
     }

@@ -230,7 +230,7 @@ impl Replica {
         setup: &Setup<Options>,
         recovered: Recovered<'_, Record>,
     ) -> Result<Self, RecoverError> {
-        let Recovered { snapshot, snapshot_size, records, next_lsn, mut execute } = recovered;
+        let Recovered { snapshot, snapshot_size, records, next_lsn, mut execute, preview } = recovered;
         let saved = snapshot.as_ref().map_or(Sequence::ZERO, |meta| meta.index.into());
         let mut replay = LogReplay { executed: saved, ..LogReplay::default() };
         let mut disk = ReplicaDisk::new(next_lsn, setup.options.max_undurable_bytes, setup.now);
@@ -243,6 +243,7 @@ impl Replica {
         disk.snapshot_size = snapshot_size;
         disk.count_since(saved);
         let executed = replay.executed;
+        (executed.0 + 1..).map_while(|sequence| replay.decided(Sequence(sequence))).for_each(preview);
         let bootstrap =
             ConfigurationChain::new(setup.cluster_id, setup.configuration.clone(), setup.keys.clone());
         let (configurations, began) = replay.members(bootstrap);

@@ -16,6 +16,7 @@ use crate::testing::{CLIENT, Signers};
 
 fn recover(id: u64, records: Vec<Record>) -> Replica {
     let recovered = Recovered {
+        preview: Box::new(drop),
         snapshot: None,
         snapshot_size: SnapshotSize::default(),
         next_lsn: Lsn(records.len() as u64 + 1),

@@ -531,6 +531,7 @@ impl Cluster {
         node.setup.now = now;
         node.setup.incarnation += 1;
         let recovered = Recovered {
+            preview: Box::new(drop),
             snapshot: node.saved.as_ref().map(|(meta, _)| meta.clone()),
             snapshot_size: SnapshotSize::default(),
             records: Box::new(node.durable.iter().cloned()),

@@ -41,7 +41,7 @@ pub(crate) fn recover(
     setup: Setup<Options>,
     recovered: Recovered<'_, Record>,
 ) -> Result<Server, RecoverError> {
-    let Recovered { snapshot, snapshot_size, records, next_lsn, mut execute } = recovered;
+    let Recovered { snapshot, snapshot_size, records, next_lsn, mut execute, preview } = recovered;
     let mut replay = ReplayedState::new(snapshot.as_ref());
     for (lsn, record) in records {
         replay.apply(lsn, record)?;
@@ -54,6 +54,7 @@ pub(crate) fn recover(
     let term_pending = !counts && replay.assume_term();
     replay.check()?;
     let (log, reset_pending) = replay.finish()?;
+    log.range(replay.executed, log.last_index()).map(Entry::to_committed).for_each(preview);
     let snapshot_term = replay.snapshot.1;
     let (term, voted_for) = match replay.hard_state {
         Some((term, voted_for)) if term >= snapshot_term => (term, voted_for),

@@ -359,6 +359,7 @@ impl Cluster {
         node.committed.clear();
         let setup = node.copy_setup();
         let recovered = Recovered {
+            preview: Box::new(drop),
             snapshot: node.snapshot.clone(),
             snapshot_size: SnapshotSize::default(),
             records: Box::new(node.durable.iter().cloned()),

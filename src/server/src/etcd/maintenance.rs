@@ -113,8 +113,12 @@ impl Maintenance for MaintenanceService {
         };
         match answer {
             (kv::Response::Alarm(AlarmResponse { revision, alarms }), header) => {
-                let disk = if op == AlarmOp::List { self.service.upstream.disk_alarm().await } else { None };
-                let alarms = alarms.into_iter().chain(disk).map(pb::AlarmMember::from);
+                let observed = if op == AlarmOp::List {
+                    self.service.upstream.observed_alarms().await
+                } else {
+                    Vec::new()
+                };
+                let alarms = alarms.into_iter().chain(observed).map(pb::AlarmMember::from);
                 let is_wanted =
                     |alarm: &pb::AlarmMember| wanted == pb::AlarmType::None || alarm.alarm() == wanted;
                 let header = Some(header.at(revision));

@@ -2,16 +2,16 @@
 //!
 //! One task passes the store's [changes] on to watches, one ends expired leases, and one votes on compactions,
 //! the quota, disk space and the time. Further tasks log problems, hand over the [leadership] of a node that cannot be
-//! reached, and [compare](corruption_check) the data of the nodes.
+//! reached, and [report](lost_writes) lost writes.
 //!
 //! The tasks use [`Handle`], and [`Node`] starts them, so their files and this one import each other.
 
 mod changes;
-pub(crate) mod corruption_check;
 pub(crate) mod fanout;
 pub(crate) mod leadership;
 pub(crate) mod lease_time;
 mod leases;
+pub(crate) mod lost_writes;
 mod maintenance;
 pub(crate) mod membership;
 mod problem_log;
@@ -355,11 +355,9 @@ impl Handle {
         self.shared.leads.store(status.replica.role == Role::Leader, Ordering::Relaxed);
         let store = self.shared.store_status.borrow().clone();
         status.replica.why.extend(store.refusal.map(alarm_text));
-        let diverged = status
-            .replica
-            .lost
-            .filter(|lost| lost.is_executed)
-            .map(|_| Alarm { kind: AlarmKind::Corrupt, member: self.id() });
+        let has_diverged =
+            status.divergence.is_some() || status.replica.lost.is_some_and(|lost| lost.is_executed);
+        let diverged = has_diverged.then_some(Alarm { kind: AlarmKind::Corrupt, member: self.id() });
         Ok(NodeStatus {
             revision: store.revision,
             store_bytes: store.bytes,

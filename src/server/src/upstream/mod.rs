@@ -249,11 +249,11 @@ pub(crate) trait Upstream: Send + Sync {
         caller: &dyn CallerAccess,
     ) -> Result<(pb::StatusResponse, Vec<AlarmReport>), Status>;
 
-    /// Returns an alarm while this server's own disk is full.
+    /// Returns an alarm while this server's own disk is full, and one for each peer that has diverged.
     ///
-    /// The alarm is not replicated in the store, because it does not concern the other nodes, and this server could not
-    /// write it.
-    async fn disk_alarm(&self) -> Option<Alarm>;
+    /// These alarms are not replicated in the store, because the node that they concern could not write them. They last as
+    /// long as their cause.
+    async fn observed_alarms(&self) -> Vec<Alarm>;
 
     /// The members of the cluster. `local_addr` is the address at which the caller reached this server.
     async fn members(

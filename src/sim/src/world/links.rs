@@ -15,6 +15,7 @@ use consensusctl_coordination::{
 use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
 use consensusctl_core::transport::{Lane, LinkEvent};
 use consensusctl_core::{Configuration, FaultModel, Lsn, NodeId, VecMap};
+use consensusctl_engine::CHECK_INTERVAL;
 use consensusctl_wal::{RollbackMarker, SignedMarker};
 
 use super::event::{SimEvent, StageStep};
@@ -31,6 +32,9 @@ const TICK_US: u64 = 250_000;
 ///
 /// A rollback marker lets a node detect that its disk was replaced by an older copy.
 const WRITE_TICKS: u64 = MarkerKeeper::INTERVAL.as_micros() as u64 / TICK_US;
+
+/// The number of ticks between two rounds of the consistency check.
+const CHECK_TICKS: u64 = CHECK_INTERVAL.as_micros() as u64 / TICK_US;
 
 /// After how many ticks a node probes its connections: as often as a real node.
 const PROBE_TICKS: u64 = 4;
@@ -230,6 +234,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
         if (ticks - 1).is_multiple_of(WRITE_TICKS) {
             self.write_markers(n)?;
+        }
+        // A session shows no state that could diverge, and its program must be small.
+        if !W::IS_INTERACTIVE && ticks.is_multiple_of(CHECK_TICKS) && self.nodes[n].replica.is_some() {
+            self.check_consistency(n)?;
         }
         self.dial_all(n, ticks.is_multiple_of(PROBE_TICKS))
     }

@@ -4,6 +4,7 @@
 //! the cycles with `nemesis` and `operator`, see the crate's documentation.
 
 mod bursts;
+mod consistency;
 mod costs;
 pub(crate) mod event;
 mod lifecycle;

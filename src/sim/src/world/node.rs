@@ -19,6 +19,7 @@ use consensusctl_telemetry::{Place, Totals};
 use consensusctl_wal::{DataDir, FaultyDisk, RollbackMarker};
 
 use super::Workload;
+use super::consistency::NodeConsistency;
 use super::event::{Sent, SimEvent};
 use super::links::NodeLinks;
 use super::resources::Host;
@@ -346,6 +347,7 @@ pub(crate) struct Replica<P: Simulated, W: Workload> {
     pub(crate) logger: Logger,
     pub(crate) executor: Executor<W::Machine>,
     pub(crate) snapshot_store: SnapshotStore<W::Machine>,
+    pub(super) consistency: NodeConsistency,
     pub(crate) checker: P::Checker,
     /// The keys with which the node has started. The keys count their uses.
     pub(crate) keys: Keys,
@@ -372,12 +374,14 @@ impl<P: Simulated, W: Workload> Replica<P, W> {
     ) -> Self {
         let AssembledNode { opened, ids, log_loop, peering } = assembled;
         let links = NodeLinks::new(ids.node, peering, listed, opened.sequencer.protocol());
-        let Opened { sequencer, logger, executor, snapshot_store, checker, data_dir, recovery } = opened;
+        let Opened { sequencer, logger, executor, snapshot_store, consistency, checker, data_dir, recovery } =
+            opened;
         Self {
             sequencer,
             logger,
             executor,
             snapshot_store,
+            consistency: NodeConsistency::new(consistency),
             checker,
             keys,
             loops: EngineLoops::new(ids, log_loop),

@@ -186,7 +186,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 }
             }
             self.overhead_is_bounded()?;
-            return self.logs_are_short(&able);
+            self.logs_are_short(&able)?;
+            return if W::IS_INTERACTIVE { Ok(()) } else { self.plant_divergence(&able) };
         }
         if is_overdue {
             if let Some(Violation { invariant, detail, .. }) = unfinished {

@@ -2,6 +2,7 @@
 
 pub(crate) mod inventory;
 pub(crate) mod peer_markers;
+pub(crate) mod results_file;
 pub(crate) mod rollback_marker;
 pub(crate) mod small_file;
 pub(crate) mod spent_key;
@@ -35,6 +36,8 @@ pub(crate) const RESTORED: &str = "restored";
 /// The name of the file in which a program may note when the node has run. The file serves only for diagnosis: it names no
 /// owner, is not checked, and does not count as data.
 pub const RUNS: &str = "runs";
+/// The name of the [`ResultsFile`](crate::ResultsFile). A node starts without it, and it does not count as data.
+pub const RESULTS: &str = "results";
 pub(crate) const LOG: &str = "wal";
 pub(crate) const SNAPSHOTS: &str = "snapshots";
 
@@ -296,7 +299,9 @@ fn refuse_foreign(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
 /// Whether a data directory may have an entry of this name.
 pub(crate) fn is_known(name: &str) -> bool {
     let small_file = name.strip_suffix(UNFINISHED).unwrap_or(name);
-    [LOCK, LOG, SNAPSHOTS].contains(&name) || SMALL_FILES.contains(&small_file) || small_file == RUNS
+    [LOCK, LOG, SNAPSHOTS].contains(&name)
+        || SMALL_FILES.contains(&small_file)
+        || [RUNS, RESULTS].contains(&small_file)
 }
 
 pub(crate) fn write_boots(
@@ -349,7 +354,7 @@ pub fn holds_data(disk: &dyn Disk, dir: &Path) -> bool {
         Ok(names) => names.iter().any(|name| is(name)),
         Err(error) => error.kind() != io::ErrorKind::NotFound,
     };
-    has(dir, |name| is_known(name) && ![LOCK, LOG, SNAPSHOTS].contains(&name) && !name.starts_with(RUNS))
+    has(dir, |name| SMALL_FILES.contains(&name.strip_suffix(UNFINISHED).unwrap_or(name)))
         || [LOG, SNAPSHOTS].iter().any(|part| has(&dir.join(part), is_data))
 }
 

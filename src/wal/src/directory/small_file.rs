@@ -73,7 +73,12 @@ pub(crate) fn replace_checksummed(
     owner: &Identity,
     lines: &[(&str, impl Display)],
 ) -> Result<(), WalError> {
-    replace_through(disk, &with_suffix(path, UNFINISHED), path, checksummed(owner, lines).as_bytes())
+    replace_locked(disk, path, checksummed(owner, lines).as_bytes())
+}
+
+/// Atomically and durably replaces a file in a data directory, whose lock the caller must hold.
+pub(crate) fn replace_locked(disk: &dyn Disk, path: &Path, content: &[u8]) -> Result<(), WalError> {
+    replace_through(disk, &with_suffix(path, UNFINISHED), path, content)
 }
 
 /// A file of lines whose checksum was verified.

@@ -6,6 +6,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
+use bytes::Bytes;
 use consensusctl_coordination::{Heartbeat, LinkMonitor};
 use consensusctl_core::text::one_line;
 use consensusctl_core::transport::LinkEvent;
@@ -36,12 +37,16 @@ const MAX_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_DELAYED: usize = 128;
 /// How many heartbeats of a peer are read before a pause, which limits what a flood costs.
 const MAX_BURST: u64 = 64;
+/// The size limit of a peer's results, in bytes. An honest peer's are far smaller.
+const MAX_RESULTS_BYTES: usize = 1024;
 
 /// The information about this node that its heartbeats carry, and the cluster's size, which determines their interval.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Sender {
     pub(crate) advertised: Advertised,
     pub(crate) applied: u64,
+    pub(crate) results: Bytes,
+    pub(crate) has_diverged: bool,
     pub(crate) members: u32,
 }
 
@@ -61,6 +66,8 @@ struct HeartbeatState {
     dial_error: Option<DialError>,
     dial_failures: u64,
     applied: u64,
+    results: Bytes,
+    has_diverged: bool,
     advertised: Advertised,
 }
 
@@ -91,9 +98,15 @@ impl Heartbeats {
             dial_error: state.dial_error.clone(),
             dial_failures: state.dial_failures,
             applied: state.applied,
+            has_diverged: state.has_diverged,
             advertised: state.advertised.clone(),
             ..state.monitor.report(now)
         }
+    }
+
+    /// The results in the peer's last heartbeat.
+    pub(crate) fn results(&self) -> Bytes {
+        self.lock().0.results.clone()
     }
 
     /// The heartbeats for a new connection, whose socket is `socket`.
@@ -154,6 +167,8 @@ impl Heartbeats {
             client_urls: sender.advertised.client_urls,
             peer_urls: sender.advertised.peer_urls,
             applied: sender.applied,
+            results: sender.results,
+            has_diverged: sender.has_diverged,
         }
     }
 
@@ -199,6 +214,8 @@ impl Heartbeats {
             client_urls,
             peer_urls,
             applied,
+            results,
+            has_diverged,
         } = heartbeat;
         let time = |micros| Time::from_origin(Duration::from_micros(micros));
         let heartbeat = Heartbeat {
@@ -217,6 +234,11 @@ impl Heartbeats {
             link.report(LinkEvent::RoundTrip(round_trip));
         }
         state.applied = applied;
+        if results != state.results && results.len() <= MAX_RESULTS_BYTES {
+            // A slice would keep the buffer of the whole message.
+            state.results = Bytes::copy_from_slice(&results);
+        }
+        state.has_diverged = has_diverged;
         state.advertised = Advertised {
             name: name.as_deref().map(one_line),
             client_address: client_address.filter(|it| is_valid_address(it)),

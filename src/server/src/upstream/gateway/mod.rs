@@ -329,8 +329,8 @@ impl Upstream for GatewayUpstream {
         Ok((status, alarms.into_iter().map(alarm_report).collect()))
     }
 
-    async fn disk_alarm(&self) -> Option<Alarm> {
-        None
+    async fn observed_alarms(&self) -> Vec<Alarm> {
+        Vec::new()
     }
 
     async fn members(

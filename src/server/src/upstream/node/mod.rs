@@ -323,9 +323,15 @@ impl Upstream for NodeUpstream {
         Ok((response, status.alarms))
     }
 
-    async fn disk_alarm(&self) -> Option<Alarm> {
-        let status = self.node.status(false).await.ok()?;
-        status.disk_full.then(|| Alarm { kind: AlarmKind::NoSpace, member: self.node.id() })
+    async fn observed_alarms(&self) -> Vec<Alarm> {
+        let mut alarms = Vec::new();
+        if self.node.status(false).await.is_ok_and(|status| status.disk_full) {
+            alarms.push(Alarm { kind: AlarmKind::NoSpace, member: self.node.id() });
+        }
+        let links = self.node.measurements().await.map(|measured| measured.links).unwrap_or_default();
+        let diverged = links.iter().filter(|link| link.has_diverged && link.is_heard());
+        alarms.extend(diverged.map(|link| Alarm { kind: AlarmKind::Corrupt, member: link.peer }));
+        alarms
     }
 
     async fn members(

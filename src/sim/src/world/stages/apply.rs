@@ -163,6 +163,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
                     self.reply(n, ticket, AttemptResult::Rejected(rejection));
                 }
                 ApplyOutput::Snapshot(work) => self.give_snapshot_store(n, work),
+                ApplyOutput::Sample(_) if W::IS_INTERACTIVE => {}
+                ApplyOutput::Sample(state) => self.hash_sample(n, *state),
                 ApplyOutput::Report(report) => self.report_executed(n, report)?,
             }
         }
