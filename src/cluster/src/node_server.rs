@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use consensusctl_core::{Attack, DataId, Keys, NodeId};
 use consensusctl_engine::OpenError;
 use consensusctl_net::{ListenAddress, Listener};
-use consensusctl_node::{Member, NodeConfig, NodeFailure, StartError};
+use consensusctl_node::{Launch, Member, NodeConfig, NodeFailure, StartError};
 use consensusctl_server as api;
 use consensusctl_server::registry::Entry;
 use consensusctl_server::{Handle, Listeners, LocalSettings, Node, PortKind};
@@ -19,7 +19,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 
 use crate::config::{ClusterConfig, Endpoints, MemberConfig};
-use crate::etcd_flags::remember_advertised;
+use crate::etcd_flags::{remember_advertised, remember_objection};
 use crate::faults::links::rules_of;
 use crate::pki::certificates::CredentialSource;
 use crate::pki::keys;
@@ -38,6 +38,9 @@ pub struct NodeStart {
     ///
     /// The nodes of a new cluster use zero.
     pub create: Option<u64>,
+    /// Whether a supervisor vouches that `create` founds no cluster that exists: see [`Launch::Supervised`].
+    #[serde(default)]
+    pub is_vouched_for: bool,
     /// The node's rollback marker: a file outside the data directory that reveals if the directory was replaced with an
     /// older copy.
     pub marker: Option<PathBuf>,
@@ -129,7 +132,11 @@ pub fn node_config(config: &ClusterConfig, start: NodeStart) -> Result<ServerCon
         keys,
         data_dir: start.data_dir,
         create: start.create.map(DataId),
-        has_fixed_flags: etcd.is_some(),
+        launch: match etcd {
+            Some(_) => Launch::EtcdFlags,
+            None if start.is_vouched_for => Launch::Supervised,
+            None => Launch::Configured,
+        },
         marker: start.marker,
         laboratory: start.laboratory,
         record_events: config.record_events,
@@ -216,13 +223,14 @@ fn cannot_listen(address: &ListenAddress, error: &io::Error) -> Error {
 
 /// Converts a node's startup error into an `Error`.
 ///
-/// Missing or partly restored data becomes a usage error, because retrying cannot help.
+/// Missing or partly restored data and an edited list of founders become usage errors, because retrying cannot help.
 fn cannot_start(error: &StartError) -> Error {
     match error {
         StartError::Open(
             OpenError::Wal(WalError::Missing { .. } | WalError::FileMissing { .. })
             | OpenError::PartlyRestored(_),
-        ) => Error::usage(error.to_string()),
+        )
+        | StartError::Founders(_) => Error::usage(error.to_string()),
         _ => Error::failed(error.to_string()),
     }
 }
@@ -313,6 +321,11 @@ impl NodeServer {
             NodeFailure::OldCopy(_) | NodeFailure::Superseded => {
                 self.kill().await;
                 Self::start(entry, config).await
+            }
+            NodeFailure::ClusterExists(ref objection) => {
+                self.kill().await;
+                remember_objection(&config.node.data_dir, objection)?;
+                Err(Error::failed(failure.to_string()))
             }
             NodeFailure::Removed => {
                 // Clients are told that their streams end, and turn to other nodes.

@@ -46,6 +46,7 @@
 //! | [`QuorumCalls`], [`Incarnations`] | what a client with a key sends, in which incarnation, and which members it trusts |
 //! | [`ReadAgreement`], [`WatchAgreement`] | which ranges and changes such a client accepts |
 //! | [`AssembledNode`] | how a node starts, from its disk and its settings |
+//! | [`Founding`] | whether an empty node may found a cluster |
 //! | [`AddressBook`], [`MemberTracker`], [`Removals`] | whom a node calls, whom it cuts off, and when it ends because it was removed |
 //! | [`LinkMonitor`] | how well a node hears a peer; it only reports, and the simulator does not run it |
 //! | [`Handshake`], [`Markers`], [`MarkerKeeper`], [`Commits`] | whom a node accepts, and whether its own data is an older copy |
@@ -84,7 +85,8 @@ pub use keepers::{
 };
 pub use lease_time::LeaseTimePoll;
 pub use links::address_book::AddressBook;
-pub use links::assembly::{AssembledNode, HostSetup, Peering, assemble};
+pub use links::assembly::{AssembledNode, AssemblyError, HostSetup, Peering, assemble};
+pub use links::founding::{FoundersChanged, Founding, Launch, Objection};
 pub use links::handshake::{Greeting, Handshake, HandshakeError, HandshakeSetup};
 pub use links::marker_keeper::MarkerKeeper;
 pub use links::markers::{Commits, Markers};

@@ -92,8 +92,10 @@ impl<M: StateMachine> Node<M> {
     /// Starts a member for the first time, in the empty or missing directory `dir`. Later starts use [`open`](Self::open).
     ///
     /// The `invitation` comes from [`Cluster::create`](crate::Cluster::create) or
-    /// [`Cluster::invite`](crate::Cluster::invite). **The file is moved into `dir`.** Keep no copy: a member that starts
-    /// empty for a second time has forgotten its votes.
+    /// [`Cluster::invite`](crate::Cluster::invite). **The file is moved into `dir`.**
+    ///
+    /// A new cluster begins about two seconds after all its first members have joined. They confirm to each other that
+    /// none has run before, so a copy of an invitation cannot found the cluster again.
     ///
     /// If the call fails, remove the cause and repeat the call with the same paths, even if the file has already moved.
     pub async fn join(
@@ -193,6 +195,7 @@ async fn supervise(
         replica.kill().await;
         match failure {
             NodeFailure::Removed => break Error::Removed,
+            NodeFailure::ClusterExists(_) => break Error::Node(failure.to_string()),
             NodeFailure::Broken(why) => break Error::Node(why),
             NodeFailure::OldCopy(_) | NodeFailure::Superseded => match blocking(|| starter.start()).await {
                 Ok(again) => (starter, replica) = again,
@@ -380,7 +383,7 @@ impl Starter {
             keys: self.identity.keys(),
             data_dir: self.dir.join(DATA),
             create: is_new.then_some(data_id),
-            has_fixed_flags: false,
+            launch: node::Launch::Configured,
             marker: self.options.rollback_marker.clone(),
             laboratory: false,
             record_events: false,

@@ -5,6 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use consensusctl_coordination::Launch;
 use consensusctl_core::transport::Subject;
 use consensusctl_core::{
     Attack, Configuration, DataId, FaultModel, Keys, NodeId, Protocol, Scheme, SecretKey, StateMachine,
@@ -61,12 +62,8 @@ pub struct NodeConfig {
     ///
     /// Use [`DataId::BOOTSTRAP`] for a new cluster, and a fresh id for a node that joins or has lost its data.
     pub create: Option<DataId>,
-    /// Whether the node gets the same settings at every start, whatever has happened since, as with etcd's flags. All
-    /// members must have the same value.
-    ///
-    /// Such a node bootstraps only after all peers have confirmed that they have not seen it run before. Once it has
-    /// peers, its address in the cluster's configuration no longer follows its settings.
-    pub has_fixed_flags: bool,
+    /// Where these settings come from. That decides whom a founder asks whether the cluster is new.
+    pub launch: Launch,
     /// The path of the rollback marker: a file outside the data directory that records how far the log is durable. With
     /// this file, the node notices if its directory is replaced by an older copy.
     pub marker: Option<PathBuf>,
@@ -93,7 +90,7 @@ pub struct NodeConfig {
 impl NodeConfig {
     /// The settings for each member of a new cluster: one for each address (`host:port`), with ids from 1, and with its
     /// data in a folder below `dir`. It generates a cluster id, a CA with a certificate for each member, and signing
-    /// keys if `P` needs them. A member must get the same settings at every restart.
+    /// keys if `P` needs them. A member must get the same settings at every restart, and must keep its folder.
     pub fn bootstrap<P: Protocol>(addresses: &[String], dir: &Path) -> io::Result<Vec<Self>> {
         let member = |(id, address): (NodeId, &String)| Member { id, address: address.clone() };
         let members: Vec<_> = (1..).map(NodeId).zip(addresses).map(member).collect();
@@ -126,7 +123,7 @@ impl NodeConfig {
                 keys: secrets.get(id).map(keys).unwrap_or_default(),
                 data_dir: dir.join(format!("node-{id}")),
                 create: Some(DataId::BOOTSTRAP),
-                has_fixed_flags: false,
+                launch: Launch::Supervised,
                 marker: None,
                 laboratory: false,
                 record_events: true,

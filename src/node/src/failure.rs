@@ -1,5 +1,6 @@
 //! [`NodeFailure`]: why a node stops by itself.
 
+use consensusctl_coordination::Objection;
 use consensusctl_core::NodeId;
 
 /// Why a node stopped by itself.
@@ -18,6 +19,9 @@ pub enum NodeFailure {
     /// The node can restart at once, and then uses a number that is high enough.
     #[error("the cluster knows a higher incarnation of this node, so a clock is or was wrong")]
     Superseded,
+    /// The node is a sole founder with etcd's flags, but has taken the place of a member that has lost its data.
+    #[error("the cluster of the member at {} has this node as a member already", .0.address)]
+    ClusterExists(Objection),
     /// The node is no longer a member, and never will be again.
     #[error("this node was removed from the cluster")]
     Removed,

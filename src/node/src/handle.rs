@@ -148,9 +148,9 @@ impl<M: StateMachine> Handle<M> {
         self.shared.parts.reconfigurable
     }
 
-    /// See [`NodeConfig::has_fixed_flags`].
+    /// Whether the node gets the same settings at every start, whatever has happened since.
     pub(crate) fn has_fixed_flags(&self) -> bool {
-        self.shared.config.has_fixed_flags
+        self.shared.config.launch == crate::Launch::EtcdFlags
     }
 
     /// The time by the node's own clock.
@@ -299,6 +299,14 @@ impl<M: StateMachine> Handle<M> {
         let ApplyProgress { applied, configuration } = parts.progress.borrow().clone();
         status.replica.applied = digest.map_or(applied, |(at, _)| at).0;
         let why = &mut status.replica.why;
+        let awaited = parts.handshake.with(|handshake, _| handshake.founding().awaited());
+        if !awaited.is_empty() {
+            let awaited = joined(&awaited);
+            why.insert(
+                0,
+                format!("a new cluster waits for all its founders, and these are missing: {awaited}"),
+            );
+        }
         let blocked = parts.links.blocked();
         if !blocked.is_empty() {
             why.insert(0, format!("partitioned from {}", joined(&blocked)));

@@ -5,7 +5,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 
-use consensusctl_coordination::{AssembledNode, HostSetup, Peering, assemble};
+use consensusctl_coordination::{
+    AssembledNode, AssemblyError, FoundersChanged, HostSetup, Peering, assemble,
+};
 use consensusctl_core::machine::{Observer, PIECE_BYTES};
 use consensusctl_core::text::counted;
 use consensusctl_core::transport::Wire;
@@ -33,7 +35,7 @@ use crate::runtime::spawn::{Stages, spawn, spawn_core, start_threads};
 use crate::runtime::threads::ThreadContext;
 use crate::runtime::transfers::TransferMeter;
 use crate::tasks::rollback_markers::{
-    OwnMarkerFile, SharedCommits, ToMarkers, run_markers, share_handshake, watch_incarnation,
+    OwnMarkerFile, SharedCommits, ToMarkers, await_founding, run_markers, share_handshake, watch_incarnation,
 };
 
 /// How many messages of each peer and client may wait for the core. At this limit, the sender's links are not read.
@@ -55,12 +57,24 @@ pub enum StartError {
     /// The data cannot be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
+    /// The bootstrap members are not those with which the data began.
+    #[error(transparent)]
+    Founders(FoundersChanged),
     /// A member's address is not valid.
     #[error(transparent)]
     Address(#[from] BadAddress),
     /// The system refused to start a thread.
     #[error("cannot start a thread: {0}")]
     Thread(#[from] std::io::Error),
+}
+
+impl From<AssemblyError> for StartError {
+    fn from(error: AssemblyError) -> Self {
+        match error {
+            AssemblyError::Open(error) => Self::Open(error),
+            AssemblyError::Founders(error) => Self::Founders(error),
+        }
+    }
 }
 
 /// A running node, with its tasks and threads. Dropping this value kills the node.
@@ -210,7 +224,12 @@ impl<M: StateMachine> Node<M> {
             attack: config.attack.clone(),
         };
         let inputs = Inputs { reports: from_threads, messages, _inbox: inbox, requests: from_handle };
-        let core = spawn_core(core.run(inputs), failed);
+        let founding = await_founding(handshake.clone());
+        let run = async {
+            founding.await;
+            core.run(inputs).await;
+        };
+        let core = spawn_core(run, failed);
 
         let parts = Parts {
             protocol: P::NAME,
@@ -383,7 +402,7 @@ fn host_setup(
         own_marker,
         new_data_id: new_data_id(),
         listed: config.members.iter().map(|member| member.id).collect(),
-        bootstraps_when_empty: config.has_fixed_flags,
+        launch: config.launch,
         address: member.address.clone(),
         instance: rand::random(),
         process_id: std::process::id(),

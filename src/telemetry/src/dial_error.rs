@@ -30,6 +30,8 @@ pub enum DialError {
         /// The innermost cause of the error, for people.
         reason: String,
     },
+    /// The peer answers, but a new cluster opens no link until all its founders have met.
+    Founding,
     /// A kind of error that only a later version knows.
     #[serde(other)]
     Unknown,
@@ -50,6 +52,7 @@ impl fmt::Display for DialError {
             Self::PeerRejected { reason }
             | Self::RejectedByPeer { reason }
             | Self::Disconnected { reason } => f.write_str(reason),
+            Self::Founding => f.write_str("a new cluster waits until all its founders have met"),
             Self::Unknown => f.write_str("the connection has failed"),
         }
     }

@@ -95,7 +95,7 @@ pub(super) async fn start_for(clients: ClientPolicy, others: &[(u64, &str)], lab
         keys: Keys::default(),
         data_dir: data.path().join("node"),
         create: Some(DataId::BOOTSTRAP),
-        has_fixed_flags: false,
+        launch: consensusctl_node::Launch::Supervised,
         replaced_cluster: None,
         marker: None,
         laboratory,

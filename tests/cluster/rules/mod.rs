@@ -1,5 +1,6 @@
 //! Steps that would cost data or availability are harmless, or the program refuses them.
 
+mod founding;
 mod settings;
 mod small_disks;
 mod unknown_commands;

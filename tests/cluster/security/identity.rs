@@ -172,13 +172,18 @@ fn a_wrong_address_does_not_connect_two_clusters_and_both_sides_report_it() {
         theirs.start(id, &their_config, &["--create"]);
     }
     theirs.kv(&["put", "whose", "theirs"]);
+    for id in 1..=3 {
+        ours.start(id, &our_config, &["--create"]);
+    }
+    ours.kv(&["put", "whose", "ours"]);
+    ours.nodes.clear();
     // Host 1 has a wrong address for node 3.
     let mistaken = ours.lab.dir.path().join("mistaken.toml");
     let right = format!(":{}", ours.lab.ports[2]);
     let wrong = format!(":{}", theirs.lab.ports[2]);
     fs::write(&mistaken, fs::read_to_string(&our_config).unwrap().replace(&right, &wrong)).unwrap();
-    ours.start(1, &mistaken, &["--create"]);
-    ours.start(2, &our_config, &["--create"]);
+    ours.start(1, &mistaken, &[]);
+    ours.start(2, &our_config, &[]);
     for round in 0..20 {
         ours.kv(&["put", "whose", &format!("ours {round}")]);
     }
@@ -233,6 +238,8 @@ fn a_recreated_cluster_takes_no_data_of_the_old_one() {
             data_dir.join("identity").display()
         );
         hosts.lab.run(&node).fails(1, &refused);
+        fs::remove_dir_all(&data_dir).unwrap();
+        hosts.start(4, &config, &["--create"]);
         hosts.kv(&["put", "age", "new"]);
         assert_eq!(hosts.kv(&["get", "age"]), "new");
         for id in 1..=3 {

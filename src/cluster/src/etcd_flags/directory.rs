@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use consensusctl_core::NodeId;
-use consensusctl_node::wall_time;
+use consensusctl_node::{Objection, wall_time};
 use consensusctl_server::Handle;
 use consensusctl_server::etcd_snapshot::RestoredCluster;
 use consensusctl_telemetry::Advertised;
@@ -29,6 +29,7 @@ const STAGED: &str = "member/consensusctl.new";
 const NODE: &str = "node";
 const IDENTITY: &str = "identity.json";
 const ADVERTISED: &str = "members.json";
+const OBJECTION: &str = "objection.json";
 
 /// etcd's own folders, and its database.
 const ETCD_LOG: &str = "member/wal";
@@ -60,6 +61,10 @@ pub(super) struct Identity {
 #[derive(Debug)]
 pub(super) enum Contents {
     Empty,
+    /// The leftovers of a `--restore` that was interrupted.
+    PartlyRestored,
+    /// The beginning of a cluster whose founder has turned out to be a member of another.
+    Objected(Objection),
     /// The data of a node. `None` if the node's [`Identity`] is lost.
     Node(Option<Identity>),
     /// What `etcdutl snapshot restore` has made.
@@ -101,6 +106,11 @@ impl EtcdDir {
         self.path.join(CURRENT).join(ADVERTISED)
     }
 
+    /// The file that keeps a founder from serving after an [`Objection`].
+    pub(super) fn objection_file(&self) -> PathBuf {
+        self.path.join(CURRENT).join(OBJECTION)
+    }
+
     /// The database that `etcdutl` has restored.
     pub(super) fn etcd_database(&self) -> PathBuf {
         self.path.join(ETCD_DATABASE)
@@ -118,7 +128,10 @@ impl EtcdDir {
             )
         };
         match (holds_data(&RealDisk, &self.node()), &self.etcd_logs()[..]) {
-            (true, []) => Ok(Contents::Node(read_json(&self.path.join(CURRENT).join(IDENTITY)))),
+            (true, []) => Ok(match read_json(&self.objection_file()) {
+                Some(objection) => Contents::Objected(objection),
+                None => Contents::Node(read_json(&self.path.join(CURRENT).join(IDENTITY))),
+            }),
             (true, _) => refuse(
                 "the data of both etcd and consensusctl",
                 &format!("move aside either {CURRENT}, or {ETCD_LOG} and {ETCD_SNAPSHOTS}"),
@@ -128,7 +141,10 @@ impl EtcdDir {
                 "start that version on it, and run `consensusctl backup save FILE`; then start this program with an empty \
                  --data-dir, and once with --restore FILE",
             ),
-            (false, []) if !self.etcd_database().exists() => Ok(Contents::Empty),
+            (false, []) if !self.etcd_database().exists() => {
+                let has_staged_data = self.path.join(STAGED).join(NODE).exists();
+                Ok(if has_staged_data { Contents::PartlyRestored } else { Contents::Empty })
+            }
             (false, [log]) => {
                 let restored = File::open(log).and_then(RestoredCluster::read);
                 let restored = restored.map_err(|error| Error::at("cannot read", log, &error))?;
@@ -214,6 +230,17 @@ fn read_json<T: serde::de::DeserializeOwned>(file: &Path) -> Option<T> {
 
 fn write_json(file: &Path, value: &impl Serialize) -> Result<()> {
     replace(file, &(serde_json::to_string_pretty(value).expect("the keys of the maps are numbers") + "\n"))
+}
+
+/// Saves an objection to the node whose log is in `data_dir`, for its next start.
+pub(crate) fn remember_objection(data_dir: &Path, objection: &Objection) -> Result<()> {
+    write_json(&data_dir.with_file_name(OBJECTION), objection)
+}
+
+/// Whether the node whose log is in `data_dir` has ended because it is a member of another cluster. Preparing the node again
+/// then lets it join that cluster, or explains why it cannot.
+pub fn has_objection(data_dir: &Path) -> bool {
+    data_dir.with_file_name(OBJECTION).exists()
 }
 
 /// Keeps the names and URLs of the members in `file`, so that the node can still list a dead member after a restart. Does

@@ -2,13 +2,13 @@
 //!
 //! "The first start" in `docs/reference/etcd-flags.md` lists the cases.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use consensusctl_core::{DataId, NodeId, Sha256};
 use consensusctl_engine::{Backup, Salvage};
 use consensusctl_kv::Store;
 use consensusctl_net::tls::Credentials;
-use consensusctl_node::{new_data_id, wall_time};
+use consensusctl_node::{Objection, new_data_id, wall_time};
 use consensusctl_server::etcd_snapshot::{RestoredCluster, UNCHECKED};
 use consensusctl_server::registry;
 use consensusctl_telemetry::Advertised;
@@ -100,6 +100,28 @@ pub(super) fn cluster_of(identity: &Identity) -> ClusterConfig {
     }
 }
 
+/// The addresses of the members other than the founders that the files in `dir` name, although the node's log is gone.
+fn later_members(dir: &EtcdDir, founder: &Identity) -> BTreeSet<String> {
+    let mut advertised = dir.advertised();
+    advertised.retain(|id, _| !founder.members.contains_key(id));
+    let first_urls = advertised.values().filter_map(|member| member.peer_urls.first());
+    first_urls.filter_map(|url| Url::parse(url).ok()?.address()).collect()
+}
+
+/// The error for a node that had founded a cluster before the member at `address` could object.
+fn refuse_second_cluster(dir: &EtcdDir, address: &str) -> Error {
+    let path = dir.path.display();
+    Error::usage(format!(
+        "{path} has a second cluster: this node was started empty while the cluster of {address}, whose member it is, was \
+         unreachable"
+    ))
+    .hint(format!(
+        "to rejoin that cluster, move {path}/member aside; to keep the second cluster, stop the members of the first, and \
+         remove {}",
+        dir.objection_file().display()
+    ))
+}
+
 impl EtcdFlags {
     /// Returns who the node in `dir` is. If the node has yet to create its data, also returns the id for that data.
     pub(super) async fn identify(
@@ -119,16 +141,26 @@ impl EtcdFlags {
             return Err(self.invalid("bump-revision", "it needs --restore"));
         }
         let identity = match dir.contents()? {
-            Contents::Empty if is_joining && is_restoring => {
+            Contents::Empty | Contents::PartlyRestored if is_joining && is_restoring => {
                 return Err(self.invalid("initial-cluster-state", "--restore is for a new cluster"));
             }
-            Contents::Empty if is_joining => {
-                let node = join(&self.initial_cluster()?, urls, credentials).await?;
-                return Ok((node.begin_empty(dir)?, Some(new_data_id())));
+            Contents::Empty | Contents::PartlyRestored if is_restoring => self.restore(dir, urls, state)?,
+            Contents::Empty | Contents::PartlyRestored if is_joining => {
+                return self.join(dir, BTreeSet::new(), urls, credentials).await;
             }
-            Contents::Empty if is_restoring => self.restore(dir, urls, state)?,
+            Contents::PartlyRestored => {
+                let path = dir.path.display();
+                return Err(Error::usage(format!("the restore into {path} did not finish")).hint(format!(
+                    "repeat it with --restore; to start empty instead, remove {path}/member"
+                )));
+            }
             Contents::Empty => {
-                return Ok((self.as_founder(urls)?.begin_empty(dir)?, Some(DataId::BOOTSTRAP)));
+                let founder = self.as_founder(urls)?;
+                let later_members = later_members(dir, &founder.identity);
+                if !later_members.is_empty() {
+                    return self.join(dir, later_members, urls, credentials).await;
+                }
+                return Ok((founder.begin_empty(dir)?, Some(DataId::BOOTSTRAP)));
             }
             _ if is_restoring => {
                 return Err(Error::usage(format!(
@@ -138,6 +170,12 @@ impl EtcdFlags {
                 .hint(
                     "--restore is for one start, with an empty directory and a new --initial-cluster-token",
                 ));
+            }
+            Contents::Objected(Objection { address, is_late: false }) => {
+                return self.join(dir, [address].into(), urls, credentials).await;
+            }
+            Contents::Objected(Objection { address, is_late: true }) => {
+                return Err(refuse_second_cluster(dir, &address));
             }
             Contents::Restored(cluster) => self.adopt(dir, &cluster)?,
             Contents::Node(identity) if self.is_set("force-new-cluster") => {
@@ -158,6 +196,19 @@ impl EtcdFlags {
         // The cases that have returned above have no data, and so are no copy.
         check_no_original(dir, &identity, credentials).await?;
         Ok((identity, None))
+    }
+
+    /// Joins the cluster of the members in `--initial-cluster` and at the addresses `known`.
+    async fn join(
+        &self,
+        dir: &EtcdDir,
+        mut known: BTreeSet<String>,
+        urls: &NodeUrls,
+        credentials: &Credentials,
+    ) -> Result<(Identity, Option<DataId>)> {
+        known.extend(self.initial_cluster()?.values().map(|urls| member_address(urls)));
+        let node = join(known, urls, credentials).await?;
+        Ok((node.begin_empty(dir)?, Some(new_data_id())))
     }
 
     /// This node as a founder of the cluster in `--initial-cluster`.

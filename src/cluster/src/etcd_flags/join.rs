@@ -26,15 +26,14 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(7);
 const DOUBLE_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// Asks the members in `listed` for their cluster, and finds the member that has this node's peer URL.
+/// Asks the members at the addresses `peers` for their cluster, and finds the member that has this node's peer URL.
 pub(super) async fn join(
-    listed: &BTreeMap<String, Vec<Url>>,
+    mut peers: BTreeSet<String>,
     urls: &NodeUrls,
     credentials: &Credentials,
 ) -> Result<NewNode> {
     let own = member_address(&urls.for_peers);
-    let peers: BTreeSet<_> =
-        listed.values().map(|urls| member_address(urls)).filter(|peer| *peer != own).collect();
+    peers.remove(&own);
     if peers.is_empty() {
         return Err(Error::usage("this member has no data, and --initial-cluster names no other")
             .hint("list the other members, or found a cluster with --initial-cluster-state new"));
@@ -106,7 +105,8 @@ async fn ask_any(peers: &BTreeSet<String>, credentials: &Credentials) -> Result<
         }
     }
     Err(Error::failed(format!("cannot join, because no peer lists the members: {}", problems.join("; ")))
-        .hint("a quorum of the others must run; if the cluster is new, start all members with --initial-cluster-state new"))
+        .hint("a quorum of the others must run; if the cluster is new, start all members with an empty --data-dir and \
+               --initial-cluster-state new"))
 }
 
 /// The member whose address is `own`. As in etcd, a name also matches the address to which it resolves.

@@ -134,12 +134,23 @@ impl Boot {
         )
     }
 
+    fn refuse_partly_restored(&self) -> Error {
+        let name = self.dir.name();
+        let fresh = self.options.fresh_command(&self.dir);
+        Error::failed(format!("the restore of the cluster {name} did not finish; nothing was started"))
+            .hint(format!("repeat the command that began the restore; to start empty instead: {fresh}"))
+    }
+
     /// Decides what to run. Fails on invalid options, before any data is deleted.
     fn plan(&self) -> Result<(ClusterConfig, Adversaries)> {
         let Self { dir, options, fresh, .. } = self;
         let existing = if *fresh { None } else { plan::existing(dir)? };
         if existing.is_some() && self.backup.is_some() {
             return Err(self.refuse_existing());
+        }
+        // A restore writes the configuration last.
+        if existing.is_none() && dir.restoring().exists() && self.backup.is_none() && !*fresh {
+            return Err(self.refuse_partly_restored());
         }
         let config = options.plan(dir, existing.as_ref())?;
         if *fresh {
@@ -178,7 +189,11 @@ async fn prepare(
     } else if !dir.config().exists() {
         dir.refuse_files_not_of(Some(config.cluster_id))?;
     }
-    if !dir.served().exists() && !plan::has_data(dir)? {
+    if boot.backup.is_some() {
+        replace(&dir.restoring(), &format!("cluster_id = {}\n", config.cluster_id))?;
+    }
+    let had_data = plan::has_data(dir)?;
+    if !dir.served().exists() && !had_data {
         config.start_over(); // `wal clean` has left only the configuration.
         keys::forget_checkpoints(dir)?;
     }
@@ -192,7 +207,6 @@ async fn prepare(
     }
     certify(&config, dir.path(), &CertificateTerms::default())?;
     if let Some((backup, bump)) = &boot.backup {
-        replace(&dir.restoring(), &format!("cluster_id = {}\n", config.cluster_id))?;
         let target = |id| RestoreTarget {
             id,
             data_dir: dir.node_dir(id),
@@ -210,6 +224,7 @@ async fn prepare(
         tracing::warn!("{warning}");
     }
     Ok(SupervisorSetup {
+        had_data,
         config,
         adversaries,
         dir: dir.clone(),

@@ -41,6 +41,8 @@ use crate::{
 /// The settings with which a supervisor starts a cluster's nodes.
 #[derive(Clone, Debug)]
 pub(crate) struct SupervisorSetup {
+    /// Whether some node had data before this supervisor began.
+    pub(crate) had_data: bool,
     config: ClusterConfig,
     /// The nodes that are Byzantine when the cluster starts, and their attacks.
     adversaries: Adversaries,
@@ -277,6 +279,8 @@ impl Supervisor {
             id,
             data_dir: dir.node_dir(id),
             create: if slot.joins { Some(new_data_id().0) } else { bootstrap },
+            // After an interrupted first start, only the nodes know how far the cluster has come.
+            is_vouched_for: bootstrap.is_none() || !self.setup.had_data,
             marker: Some(dir.node_marker(id)),
             laboratory: true,
             blocked,

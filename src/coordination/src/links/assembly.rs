@@ -7,6 +7,7 @@ use consensusctl_core::{DataId, FaultModel, FullProtocol, NodeId, Protocol, Stat
 use consensusctl_engine::{EngineConfig, LogLoop, OpenError, Opened, RequestIds, open};
 use consensusctl_wal::{Disk, IncarnationStart, PeerMarkers, RollbackMarker, restored_from};
 
+use super::founding::{Evidence, FoundersChanged, Founding, Launch};
 use super::handshake::{Handshake, HandshakeSetup};
 use super::marker_keeper::MarkerKeeper;
 use super::markers::{Commits, Markers};
@@ -26,8 +27,8 @@ pub struct HostSetup {
     pub new_data_id: DataId,
     /// The members according to the cluster file.
     pub listed: BTreeSet<NodeId>,
-    /// Whether the node bootstraps whenever its directory is empty: see [`HandshakeSetup::witnesses`].
-    pub bootstraps_when_empty: bool,
+    /// Where the settings of the node come from.
+    pub launch: Launch,
     /// The address that the node advertises.
     pub address: String,
     /// A number that distinguishes this process from all others that run, or ran, as the same node.
@@ -60,16 +61,28 @@ pub struct Peering {
     pub members: MemberTracker,
 }
 
+/// Why a node cannot be assembled.
+#[derive(Debug, thiserror::Error)]
+pub enum AssemblyError {
+    /// The data cannot be opened.
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    /// The settings do not fit the data.
+    #[error(transparent)]
+    Founders(#[from] FoundersChanged),
+}
+
 /// Recovers a node from its disk. The rollback markers supply the fields of `config` that describe earlier starts.
 /// `empty` is the state machine before its first command.
 pub fn assemble<P: FullProtocol, M: StateMachine>(
     host: HostSetup,
     config: EngineConfig<P>,
     empty: M,
-) -> Result<AssembledNode<P, M>, OpenError> {
+) -> Result<AssembledNode<P, M>, AssemblyError> {
     let me = config.id;
     let cluster_id = config.cluster_id;
     let dir = config.data_dir.clone();
+    let founders = config.configuration.ids().collect();
     let key = config.keys.secret().filter(|_| P::FAULT_MODEL == FaultModel::Byzantine).cloned();
     let shared_options = P::shared_options(&config.options);
     let log_loop = LogLoop::new(P::leader_timeout(&config.options));
@@ -82,17 +95,28 @@ pub fn assemble<P: FullProtocol, M: StateMachine>(
     let replica = opened.sequencer.protocol();
     let run = IncarnationStart::new(&opened.data_dir, opened.recovery.last_lsn);
     let is_bootstrap_member = run.found.data_id == DataId::BOOTSTRAP;
+    let restored = restored_from(&*host.marker_disk, &dir).map_err(OpenError::from)?;
+    let founding = Founding::decide(Evidence {
+        me,
+        launch: host.launch,
+        listed: founders,
+        members: replica.configuration(),
+        run: &run,
+        is_restored: restored.is_some(),
+        markers: &found.of_peers,
+    })?;
+    found.of_peers.founders = founding.proven_founders();
     let setup = HandshakeSetup {
         cluster_id,
         key,
         run,
         key_is_spent: opened.recovery.key_is_spent,
-        first_state: restored_from(&*host.marker_disk, &dir)?.or(is_bootstrap_member.then(String::new)),
+        first_state: restored.or(is_bootstrap_member.then(String::new)),
         instance: host.instance,
         process_id: host.process_id,
         address: host.address,
         shared_options: shared_options.into_iter().map(|(name, value)| (name.to_owned(), value)).collect(),
-        witnesses: host.listed.iter().copied().filter(|id| host.bootstraps_when_empty && *id != me).collect(),
+        founding,
     };
     let (handshake, commits) = found.begin(setup, replica.commit_point());
     let markers = MarkerKeeper {
@@ -107,42 +131,4 @@ pub fn assemble<P: FullProtocol, M: StateMachine>(
     let members = MemberTracker::new(me, host.listed, replica);
     let peering = Peering { handshake, commits, markers, members };
     Ok(AssembledNode { opened, ids: RequestIds::new(me, run.incarnation), log_loop, peering })
-}
-
-#[cfg(test)]
-mod tests {
-    use consensusctl_core::NoOptions;
-    use consensusctl_core::testing::SingleNode;
-    use consensusctl_kv::Store;
-    use consensusctl_wal::FaultyDisk;
-
-    use super::*;
-    use crate::links::tests::engine_config;
-
-    #[test]
-    fn only_an_unattended_node_has_witnesses_and_only_a_bootstrap_member_has_a_first_state() {
-        for (bootstraps_when_empty, data_id, witnesses, first_state) in
-            [(true, DataId::BOOTSTRAP, vec![NodeId(2)], Some("")), (false, DataId::new(1, 1), vec![], None)]
-        {
-            let disk = Arc::new(FaultyDisk::new());
-            let host = HostSetup {
-                disk: disk.clone(),
-                marker_disk: disk,
-                has_marker_file: false,
-                own_marker: None,
-                new_data_id: DataId::new(2, 2),
-                listed: [1, 2].map(NodeId).into(),
-                bootstraps_when_empty,
-                address: String::new(),
-                instance: 1,
-                process_id: 1,
-            };
-            let config = EngineConfig { create: Some(data_id), ..engine_config(NoOptions::default()) };
-            let node = assemble::<SingleNode, _>(host, config, Store::new()).unwrap();
-            let setup = node.peering.handshake.setup;
-            assert_eq!(setup.witnesses.into_iter().collect::<Vec<_>>(), witnesses);
-            assert_eq!(setup.first_state.as_deref(), first_state);
-            assert_eq!(node.ids.incarnation, setup.run.incarnation);
-        }
-    }
 }

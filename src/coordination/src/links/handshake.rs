@@ -15,11 +15,10 @@
 //!    node that is not above what a peer remembers of an earlier incarnation refuses all links, and starts again above
 //!    it.
 //! 5. **One initial state.** Bootstrap members must all have started empty, or all with the same backup.
-//! 6. **A bootstrap that nobody vouches for.** If an empty directory may be a lost one, the node opens no link until
-//!    all its [witnesses](HandshakeSetup::witnesses) have passed the second check. For the sake of that check, the node
-//!    opens no link to a peer before it has stored a marker of that peer. The witnesses may have lost their
-//!    directories, too, so other members get an [`OBJECTION_PERIOD`]. After that, the cluster is new. A peer that remembers
-//!    the node from before then belongs to another cluster with the same id, and is refused.
+//! 6. **A founder without proof.** An empty directory may be a lost one, so the node opens no link until it has the proof
+//!    that [`Founding`] demands. For the sake of that proof, a node opens no link to a founder before it has stored a
+//!    marker of that founder. A peer that remembers a proven founder from before its proof belongs to another cluster with
+//!    the same id, and is refused.
 //! 7. **Shared options.** The nodes must agree on the options that decide which messages are valid. A Byzantine replica
 //!    that names other values loses only its own links.
 
@@ -27,17 +26,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
-use consensusctl_core::{DataId, Lsn, NodeId, SecretKey, Time, probe};
+use consensusctl_core::{Lsn, NodeId, SecretKey, Time, probe};
 use consensusctl_telemetry::WireVersions;
 use consensusctl_wal::{IncarnationStart, PeerMarkers, RollbackMarker, SignedMarker};
+
+use super::founding::Founding;
 
 /// How long a handshake counts as recent. Peers repeat the handshake several times within this period, so a process
 /// that is silent for longer has probably ended.
 pub(super) const PROCESS_SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// How long a node that may be about to found a cluster hears others before it believes its witnesses. An attempt to call a
-/// node ends within a second, and a running member then calls again.
-pub(super) const OBJECTION_PERIOD: Duration = Duration::from_secs(2);
 
 /// The domain separator for signatures of rollback markers.
 ///
@@ -76,6 +73,8 @@ pub struct Greeting {
     pub is_first: bool,
     /// The options on which both nodes must agree: see [`HandshakeSetup::shared_options`].
     pub shared_options: BTreeMap<String, u64>,
+    /// The founders of the cluster, if the sender is one of them.
+    pub founders: BTreeSet<NodeId>,
 }
 
 /// What a [`Handshake`] needs to know about its node.
@@ -98,12 +97,8 @@ pub struct HandshakeSetup {
     pub process_id: u32,
     /// The address that the node advertises, as `host:port`.
     pub address: String,
-    /// The peers that a newly bootstrapped node must hear from before it opens any link.
-    ///
-    /// Each of them must confirm that the node is really new, and has not just lost its data. The set contains all
-    /// peers if the node bootstraps automatically whenever its directory is empty. It is empty if an operator decides
-    /// when to bootstrap.
-    pub witnesses: BTreeSet<NodeId>,
+    /// What the node must prove before it takes part in the protocol.
+    pub founding: Founding,
     /// The protocol options that must be equal on all nodes. See
     /// [`OptionRules::shared_options`](consensusctl_core::OptionRules::shared_options).
     pub shared_options: BTreeMap<String, u64>,
@@ -118,10 +113,6 @@ pub struct Handshake {
     /// For each peer, the process from which its most recent handshake came.
     processes: BTreeMap<NodeId, PeerProcess>,
     witness: Option<NodeId>,
-    /// The peers in [`HandshakeSetup::witnesses`] that have not yet reported what they remember about this node.
-    awaited: BTreeSet<NodeId>,
-    /// When the first greeting arrived while witnesses were awaited.
-    first_greeted: Option<Time>,
     /// The peers whose rollback marker this node has stored durably.
     ///
     /// A rollback marker records how far a node's durable log had got, so that an older copy of its data can be
@@ -167,20 +158,10 @@ impl Handshake {
     /// Creates the handshake state from the stored [`PeerMarkers`]. Their list of incarnations, `runs`, must already
     /// end with the current incarnation.
     pub fn new(setup: HandshakeSetup, PeerMarkers { of, runs, .. }: PeerMarkers) -> Self {
-        let is_unproven = of.is_empty() && setup.run.found.data_id == DataId::BOOTSTRAP;
-        let awaited = if is_unproven { setup.witnesses.clone() } else { BTreeSet::new() };
         let stored = of.keys().copied().collect();
-        let markers = PeerMarkers { of, runs, ..PeerMarkers::default() };
-        Self {
-            setup,
-            durable: Lsn::ZERO,
-            markers,
-            processes: BTreeMap::new(),
-            witness: None,
-            awaited,
-            first_greeted: None,
-            stored,
-        }
+        let founders = setup.founding.proven_founders();
+        let markers = PeerMarkers { of, runs, founders, ..PeerMarkers::default() };
+        Self { setup, durable: Lsn::ZERO, markers, processes: BTreeMap::new(), witness: None, stored }
     }
 
     /// Notes that the node's log is durable up to this record.
@@ -188,18 +169,50 @@ impl Handshake {
         self.durable = durable;
     }
 
+    /// Notes the time. Must be called regularly while the node [may not run](Founding::may_run).
+    pub fn on_time(&mut self, now: Time) {
+        if self.setup.founding.is_asking() && self.witness.is_none() {
+            self.setup.founding.on_time(now);
+            self.markers.founders = self.setup.founding.proven_founders();
+        }
+    }
+
+    /// How far the node has come with the proof that its cluster is new.
+    pub fn founding(&self) -> &Founding {
+        &self.setup.founding
+    }
+
+    /// Hears a `peer` from a cluster with another id. If the peer remembers an earlier node in this node's place, this node
+    /// may have to end: see [`Founding::objection`].
+    pub fn on_other_cluster(&mut self, peer: NodeId, message: &Greeting) {
+        let Some(SignedMarker { marker, .. }) = message.remembered else { return };
+        let is_earlier =
+            self.setup.founding.is_asking() || self.markers.runs.begins_after(marker.incarnation);
+        // A node with peers of its own is not the only one that would be lost.
+        if is_earlier
+            && self.markers.of.is_empty()
+            && self.setup.founding.on_remembered_elsewhere(&message.address)
+        {
+            self.witness = Some(peer);
+        }
+    }
+
     /// Records that `markers`, an earlier result of [`remembered`](Self::remembered), have been saved to disk.
     pub fn on_stored(&mut self, markers: &PeerMarkers) {
         self.stored = markers.of.keys().copied().collect();
+        if self.witness.is_none() {
+            self.setup.founding.on_saved(&markers.founders);
+        }
     }
 
     /// Returns the durable log position to report to peers, if there is one to report.
     ///
-    /// Returns `None` while the node waits for its [witnesses](HandshakeSetup::witnesses). Also returns `None` if the
+    /// Returns `None` while the node is a [founder without proof](Founding::is_asking). Also returns `None` if the
     /// node has lost records of what it signed. Its peers must then keep the position that they know, because the lost
     /// data may still be restored.
     pub fn marker(&self) -> Option<RollbackMarker> {
-        (!self.setup.key_is_spent && self.awaited.is_empty()).then(|| self.setup.run.marker(self.durable))
+        let HandshakeSetup { key_is_spent, founding, run, .. } = &self.setup;
+        (!key_is_spent && !founding.is_asking()).then(|| run.marker(self.durable))
     }
 
     /// What the node has learned from handshakes and must save to disk: its peers' durable positions, and whether its
@@ -238,6 +251,7 @@ impl Handshake {
             first_state: self.setup.first_state.clone(),
             is_first,
             shared_options: self.setup.shared_options.clone(),
+            founders: self.setup.founding.founders().clone(),
         }
     }
 
@@ -273,12 +287,11 @@ impl Handshake {
             )));
         }
         self.verify_options(peer, message)?;
-        if !self.awaited.is_empty() {
+        if self.setup.founding.is_asking() {
             // First, because a node that has lost its disk has also forgotten its initial state.
             self.verify_own_data(peer, message)?;
-            if now >= *self.first_greeted.get_or_insert(now) + OBJECTION_PERIOD {
-                self.awaited.remove(&peer);
-            }
+            self.setup.founding.on_unknown_to(peer, &message.founders, now)?;
+            self.markers.founders = self.setup.founding.proven_founders();
         }
         if let Some((ours, theirs)) = self.setup.first_state.as_ref().zip(message.first_state.as_ref())
             && ours != theirs
@@ -293,7 +306,7 @@ impl Handshake {
         if !self.setup.key_is_spent {
             self.verify_own_data(peer, message)?;
         }
-        if !self.awaited.is_empty() && !message.is_first {
+        if self.setup.founding.is_asking() && !message.is_first {
             return Err(HandshakeError::Waiting);
         }
         let Some(reached) = message.reached else { return Ok(()) };
@@ -312,7 +325,7 @@ impl Handshake {
             self.markers.of.insert(peer, reached);
             self.processes
                 .insert(peer, PeerProcess { instance: message.instance, incarnation, name, heard: now });
-            if self.setup.witnesses.contains(&peer) && !self.stored.contains(&peer) {
+            if self.setup.founding.is_witness(peer) && !self.stored.contains(&peer) {
                 return Err(HandshakeError::Waiting);
             }
         }
@@ -379,17 +392,14 @@ impl Handshake {
 
     /// Whether this node has founded its cluster, with the consent of its witnesses, after it had reached `last`.
     fn was_founded_after(&self, last: &RollbackMarker) -> bool {
-        let has_consent = !self.setup.witnesses.is_empty() && self.awaited.is_empty();
-        has_consent
-            && self.setup.run.found.data_id == DataId::BOOTSTRAP
-            && self.markers.runs.begins_after(last.incarnation)
+        self.setup.founding.has_consent() && self.markers.runs.begins_after(last.incarnation)
     }
 
     /// Checks this node against `last`, a durable position that a peer remembers from another start of the node.
     /// Returns why the node must restart, or `None` if it can continue.
     fn outdated_by(&self, last: &RollbackMarker) -> Option<Outdated> {
-        let HandshakeSetup { key, run, .. } = &self.setup;
-        let is_old_copy = if !self.awaited.is_empty() && !self.markers.runs.has(last.incarnation) {
+        let HandshakeSetup { key, run, founding, .. } = &self.setup;
+        let is_old_copy = if founding.is_asking() && !self.markers.runs.has(last.incarnation) {
             true
         } else if last.data_id == run.found.data_id {
             run.lacks(last) || !self.markers.runs.includes(last)

@@ -2,6 +2,7 @@
 
 pub(crate) mod address_book;
 pub(crate) mod assembly;
+pub(crate) mod founding;
 pub(crate) mod handshake;
 pub(crate) mod marker_keeper;
 pub(crate) mod markers;

@@ -9,6 +9,7 @@ use consensusctl_engine::EngineConfig;
 use consensusctl_telemetry::WireVersions;
 use consensusctl_wal::{IncarnationStart, PeerMarkers, RollbackMarker, WalOptions};
 
+use super::founding::{Founding, OBJECTION_PERIOD};
 use super::handshake::{
     Greeting, Handshake, HandshakeError, HandshakeSetup, OLD_COPY, PROCESS_SILENCE_TIMEOUT,
 };
@@ -230,7 +231,7 @@ fn nodes_need_a_common_version() {
 fn unproven() -> Handshake {
     let mut known = run(None, DataId::BOOTSTRAP, (0, 0), 30).remembered().clone();
     let setup = HandshakeSetup {
-        witnesses: [WITNESS, NodeId(3)].into(),
+        founding: Founding::asking([WITNESS, NodeId(3)].into()),
         ..run(None, DataId::BOOTSTRAP, (30, 0), 31).setup
     };
     known.runs.begin(&setup.run);
@@ -242,7 +243,7 @@ fn an_empty_node_opens_no_link_before_all_peers_have_spoken_and_its_marker_is_du
     let mut node = unproven();
     let mut peer = run(None, DataId::BOOTSTRAP, (0, 0), 10);
     node.verify(NodeId(3), "c", &peer.greeting(NODE, Time::ZERO, true), Time::ZERO).unwrap();
-    let now = Time::ZERO + super::handshake::OBJECTION_PERIOD;
+    let now = Time::ZERO + OBJECTION_PERIOD;
     for is_known in [false, true] {
         assert_eq!(greet(&mut node, &mut peer, now).unwrap_err(), HandshakeError::Waiting);
         assert_eq!(node.remembered().of.contains_key(&WITNESS), is_known);
@@ -290,10 +291,10 @@ fn a_node_restarts_on_the_word_of_a_peer_unless_its_successor_is_running() {
 
 #[test]
 fn a_member_that_is_no_witness_can_expose_a_founder_only_during_the_period_for_objections() {
-    let period = super::handshake::OBJECTION_PERIOD;
+    let period = OBJECTION_PERIOD;
     for (now, have_agreed) in [(Time::ZERO + period / 2, false), (Time::ZERO + period, true)] {
-        let founders = [NodeId(3)].into();
-        let setup = HandshakeSetup { witnesses: founders, ..run(None, DataId::BOOTSTRAP, (0, 0), 30).setup };
+        let founding = Founding::asking([NodeId(3)].into());
+        let setup = HandshakeSetup { founding, ..run(None, DataId::BOOTSTRAP, (0, 0), 30).setup };
         let mut known = PeerMarkers::default();
         known.runs.begin(&setup.run);
         let mut node = Handshake::new(setup, known);

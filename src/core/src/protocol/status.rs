@@ -73,9 +73,9 @@ pub struct Status {
 pub struct LostCommit {
     /// The last lost slot that this replica knows of.
     pub index: u64,
-    /// Whether this replica has already executed some of the committed slots that the leader lacks.
+    /// Whether this replica has some of the committed slots that the leader lacks, in its state or in its log.
     ///
-    /// If so, its state differs from that of the other replicas.
+    /// If so, it keeps them, and cannot follow the leader.
     pub is_executed: bool,
 }
 

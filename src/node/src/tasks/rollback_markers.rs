@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use consensusctl_coordination::{Commits, Handshake, MarkerKeeper, Markers};
 use consensusctl_core::{Lsn, NodeId, StateMachine};
@@ -16,6 +17,9 @@ use crate::failure::NodeFailure;
 use crate::handle::Handle;
 use crate::runtime::counters::NodeCounters;
 use crate::runtime::quarantine::{Quarantine, storage_fault};
+
+/// How often a sole founder looks whether it may run its protocol.
+const FOUNDING_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A message that ends the thread that writes the rollback markers, and says why.
 #[derive(Debug)]
@@ -59,6 +63,16 @@ pub(crate) async fn watch_incarnation<M: StateMachine>(node: Handle<M>, markers:
             return;
         }
         tokio::time::sleep(2 * MarkerKeeper::INTERVAL).await;
+    }
+}
+
+/// Waits until the node [may run](consensusctl_coordination::Founding::may_run) its protocol. Calls queue up meanwhile.
+pub(crate) async fn await_founding(handshake: Arc<SharedHandshake>) {
+    if handshake.with(|it, _| it.founding().is_asking()) {
+        tracing::info!("has no data, and founds a cluster once its peers have shown that none exists");
+    }
+    while !handshake.with(|it, _| it.founding().may_run()) {
+        tokio::time::sleep(FOUNDING_POLL_INTERVAL).await;
     }
 }
 
@@ -137,6 +151,9 @@ pub(crate) fn run_markers(
             Ok(reason) => break reason,
         }
     };
+    if let Some(objection) = handshake.with(|it, _| it.founding().objection().cloned()) {
+        return Err(NodeFailure::ClusterExists(objection));
+    }
     let last = current(&keeper);
     let (failure, floor) = match reason {
         ToMarkers::Stop => {

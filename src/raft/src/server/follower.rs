@@ -89,9 +89,10 @@ impl Server {
     /// Whether the entries contradict a committed entry. A committed entry is never replaced (State Machine Safety,
     /// §5.4.3); a peer that requests a replacement is faulty.
     fn contradicts_committed(&self, entries: &[Entry]) -> bool {
+        let last_kept = self.last_kept();
         entries
             .iter()
-            .take_while(|entry| entry.index <= self.commit_index)
+            .take_while(|entry| entry.index <= last_kept)
             .any(|entry| self.log.term_at(entry.index) != Some(entry.term))
     }
 

@@ -340,6 +340,9 @@ impl Raft {
             server.commit_to(index, out);
             return server.answer_install(from, index, InstallOutcome::Done, out);
         }
+        if server.has_diverged() {
+            return ignore_kind(out, from, "InstallSnapshot", "it would replace committed entries");
+        }
         server.receive_piece(from, piece, out);
     }
 

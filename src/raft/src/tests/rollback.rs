@@ -1,9 +1,11 @@
 //! A server restarts with an older copy of its disk, and nobody can tell.
 
-use consensusctl_core::{CommitPoint, DisasterRecovery as _, Epoch, Index, LostCommit};
+use consensusctl_core::{
+    CommitPoint, Configuration, Digest, DisasterRecovery as _, Epoch, Index, LostCommit, NodeId, SnapshotMeta,
+};
 
 use super::cluster::Cluster;
-use crate::message::AppendEntries;
+use crate::message::{AppendEntries, InstallSnapshot};
 use crate::{Body, Entry, Payload};
 
 /// Makes server `id` forget a committed entry, by rolling back its disk.
@@ -57,7 +59,15 @@ fn a_server_reports_a_leader_that_lacks_what_was_committed() {
         };
         assert_eq!(append(Vec::new()), None);
         let lost = append(vec![Entry { index: Index(2), term: new, payload: Payload::Noop }]);
-        assert_eq!(lost, Some(LostCommit { index: 2, is_executed: !restarts }));
+        assert_eq!(lost, Some(LostCommit { index: 2, is_executed: true }));
+
+        let configuration = Configuration::without_addresses((1..=3).map(NodeId));
+        let meta =
+            SnapshotMeta { index: Index(9), epoch: new, configuration, digest: Digest::default(), pieces: 1 };
+        let piece = InstallSnapshot { meta, number: 0, data: bytes::Bytes::from_static(b"p") };
+        cluster.inject(3, 2, new.0, Body::InstallSnapshot(piece));
+        assert!(cluster.raft(2).server.snapshots.receiving.is_none(), "a snapshot would erase the entry");
+        assert_eq!(cluster.terms(2), [old.0; 2], "it keeps the entry");
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
-use consensusctl_coordination::{AssembledNode, HostSetup, assemble};
+use consensusctl_coordination::{AssembledNode, AssemblyError, HostSetup, Launch, assemble};
 use consensusctl_core::simulation::{CheckResult, Fingerprint, InvariantChecker as _, Simulated, Violation};
 use consensusctl_core::{Configuration, FaultModel, NodeId, probe};
 use consensusctl_engine::{EngineConfig, ExecutorWork, OpenError};
@@ -60,7 +60,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             own_marker: node.storage.known(),
             new_data_id: new_id,
             listed: listed.clone(),
-            bootstraps_when_empty: false,
+            launch: Launch::Supervised,
             address: address_of(node.id),
             instance: node.incarnation.into(),
             process_id: node.incarnation,
@@ -200,7 +200,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     ///
     /// The failure is expected if the simulator has corrupted the node's disk, filled it, or made it fail. Any other
     /// failure is reported as a violation.
-    fn did_not_start(&mut self, n: usize, error: &OpenError) -> CheckResult {
+    fn did_not_start(&mut self, n: usize, error: &AssemblyError) -> CheckResult {
         let node = &mut self.nodes[n];
         if std::mem::take(&mut node.storage.rotten) {
             node.availability = Availability::Damaged;
@@ -208,7 +208,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             self.trace_at(n, || LifecycleFact::StartFailed { reason: error.to_string() });
             return Ok(());
         }
-        let full = matches!(error, OpenError::Wal(error) if error.shortage().is_some());
+        let full = matches!(error, AssemblyError::Open(OpenError::Wal(error)) if error.shortage().is_some());
         if full && node.storage.full {
             let what = SimEvent::Restart { node: n, incarnation: node.incarnation };
             self.queue.at(self.now + 500_000, what);

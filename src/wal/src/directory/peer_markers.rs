@@ -1,6 +1,6 @@
 //! [`PeerMarkers`]: the rollback markers that a node keeps for its peers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::Path;
 
@@ -31,6 +31,9 @@ pub struct SignedMarker {
 pub struct PeerMarkers {
     /// For each peer, its last report of how far its log is durable.
     pub of: BTreeMap<NodeId, SignedMarker>,
+    /// The members that have founded the cluster together with this directory. Empty until the node has proof that the
+    /// cluster is new, and in a directory that came later.
+    pub founders: BTreeSet<NodeId>,
     /// How far this node's own log was durable. Used only if the node has no marker file outside the data directory.
     ///
     /// A log that ends before this position has lost durable records, which a crash alone cannot explain.
@@ -69,6 +72,7 @@ impl PeerMarkers {
         let committed = file.get("committed_epoch").ok().zip(file.get("committed_index").ok());
         Ok(Self {
             of: file.all("peer").filter_map(parse).collect(),
+            founders: file.all("founder").filter_map(|id| id.parse().ok().map(NodeId)).collect(),
             reached: file.all("reached").find_map(|line| parse_marker(&mut line.split(' '))),
             runs: Lineage(file.all("run").filter_map(parse_incarnation).collect()),
             old_copy: file.get("old_copy").ok().map(DataId),
@@ -97,7 +101,8 @@ impl PeerMarkers {
         let own = own.into_iter().filter_map(|(key, number)| Some((key, Value::Number(number?))));
         let runs = self.runs.0.iter().map(|(incarnation, found)| ("run", Value::Run(*incarnation, *found)));
         let reached = self.reached.map(|marker| ("reached", Value::Marker(marker)));
-        let lines: Vec<_> = peers.chain(reached).chain(runs).chain(own).collect();
+        let founders = self.founders.iter().map(|id| ("founder", Value::Number(id.0)));
+        let lines: Vec<_> = peers.chain(founders).chain(reached).chain(runs).chain(own).collect();
         replace_checksummed(disk, &dir.join(PEERS), owner, &lines)
     }
 }

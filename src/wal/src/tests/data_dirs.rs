@@ -258,6 +258,7 @@ fn an_older_copy_of_a_directory_is_noticed_and_gets_a_new_id() {
     let committed =
         Some(consensusctl_core::CommitPoint { epoch: consensusctl_core::Epoch(2), index: Index(3) });
     let peers = PeerMarkers {
+        founders: [NodeId(1), NodeId(2)].into(),
         reached: Some(newer),
         of,
         runs: crate::Lineage(vec![(3, Lsn(0)), (9, Lsn(4))]),

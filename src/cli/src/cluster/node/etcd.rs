@@ -5,8 +5,7 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use clap::Args;
-use consensusctl_cluster::{EtcdFlags, EtcdNode};
-use consensusctl_core::DataId;
+use consensusctl_cluster::{EtcdFlags, EtcdNode, has_objection};
 use consensusctl_server::ETCD_VERSION;
 
 use super::serve;
@@ -60,24 +59,25 @@ pub(crate) async fn run(context: &mut CliContext<'_>, args: &EtcdArgs) -> CliRes
         ));
     }
     let log = logging::start(context.log.as_deref(), &flags.log()?)?;
-    let prepared = flags.prepare(context.state().ok()).await;
-    for warning in &flags.warnings {
-        tracing::warn!("{warning}");
-    }
-    let EtcdNode { config, start, lock: _lock } = prepared?;
-    if start.create == Some(DataId::BOOTSTRAP.0) && config.members.len() > 1 {
-        tracing::info!("has no data, and asks its peers: a new cluster begins when all its members run");
-    }
-    let signals = Signals::of_node()?;
-    match serve(context, &|| Ok(config.clone()), start, (signals, &log), std::future::pending()).await {
-        // Scripts look for etcd's words, and services would start the node again after another exit code.
-        Err(error) if error.exit == Exit::Removed => {
-            tracing::warn!(
-                "the member has been permanently removed from the cluster; to add it again, run `etcdctl member add`, \
-                 empty --data-dir, and start with --initial-cluster-state existing"
-            );
-            Ok(())
+    loop {
+        let prepared = flags.prepare(context.state().ok()).await;
+        for warning in flags.warnings.drain(..) {
+            tracing::warn!("{warning}");
         }
-        result => result,
+        let EtcdNode { config, start, lock: _lock } = prepared?;
+        let data_dir = start.data_dir.clone();
+        let signals = Signals::of_node()?;
+        match serve(context, &|| Ok(config.clone()), start, (signals, &log), std::future::pending()).await {
+            // Scripts look for etcd's words, and services would start the node again after another exit code.
+            Err(error) if error.exit == Exit::Removed => {
+                tracing::warn!(
+                    "the member has been permanently removed from the cluster; to add it again, run `etcdctl member add`, \
+                     empty --data-dir, and start with --initial-cluster-state existing"
+                );
+                return Ok(());
+            }
+            Err(_) if has_objection(&data_dir) => {}
+            result => return result,
+        }
     }
 }

@@ -3,7 +3,7 @@
 use consensusctl_core::text::{counted, joined};
 use consensusctl_core::{NodeId, Role};
 use consensusctl_server::registry::Entry;
-use consensusctl_telemetry::NodeStatus;
+use consensusctl_telemetry::{DialError, NodeStatus};
 
 use super::types::{ClusterStatus, ObservedNode};
 use super::{Finding, FindingKind, Health, Severity};
@@ -121,7 +121,10 @@ pub(super) fn causes(entry: &Entry, status: &ClusterStatus) -> Vec<String> {
     let together = reachable
         .iter()
         .map(|node| reachable.iter().filter(|other| !node.cut_off_from.contains(&other.id)).count());
-    if reachable.len() < needed {
+    let mut links = status.reports().flat_map(|report| &report.measurements.links);
+    if status.leader.is_none() && links.any(|link| link.dial_error == Some(DialError::Founding)) {
+        causes.push("a new cluster waits until all its founders have met".to_owned());
+    } else if reachable.len() < needed {
         let there = reachable.len();
         let all = honest.len();
         causes.push(format!("no quorum: {there} of {all} {who} reachable, {needed} needed"));

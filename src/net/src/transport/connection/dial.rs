@@ -31,7 +31,9 @@ use crate::transport::codec::LaneCodec;
 use crate::transport::endpoint::{self, CONNECT_TIMEOUT};
 use crate::transport::handshake::SharedHandshake;
 use crate::transport::handshake::heartbeats::Sender;
-use crate::transport::handshake::metadata::{is_removal, write_introduction, write_stream_number};
+use crate::transport::handshake::metadata::{
+    is_founding, is_removal, write_introduction, write_stream_number,
+};
 use crate::transport::streams::peer::Peer;
 
 /// The backoff between attempts to connect to a peer.
@@ -223,7 +225,10 @@ impl<P: Wire> Dialer<P> {
             DialError::RejectedByPeer { .. } => {
                 format!("node {peer} at {address} refuses links from this node: {reason}")
             }
-            DialError::PortClosed | DialError::Disconnected { .. } | DialError::Unknown => {
+            DialError::PortClosed
+            | DialError::Disconnected { .. }
+            | DialError::Founding
+            | DialError::Unknown => {
                 tracing::debug!(target: crate::transport::LOG, %peer, address, reason, "no connection");
                 return;
             }
@@ -307,6 +312,7 @@ fn classify(status: &Status) -> DialError {
         Code::FailedPrecondition | Code::InvalidArgument | Code::OutOfRange | Code::Unimplemented => {
             DialError::RejectedByPeer { reason }
         }
+        _ if is_founding(status) => DialError::Founding,
         _ if is_port_closed => DialError::PortClosed,
         _ => DialError::Disconnected { reason },
     }

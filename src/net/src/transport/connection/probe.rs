@@ -20,12 +20,13 @@ use crate::tls::PeerIdentity;
 use crate::transport::faults::Direction;
 use crate::transport::faults::filter::LinkContext;
 use crate::transport::faults::probes::apply_faults;
-use crate::transport::handshake::metadata::refusal;
 use crate::transport::handshake::metadata::write_introduction;
+use crate::transport::handshake::metadata::{founding, refusal};
 use crate::transport::handshake::pb::link_service_client::LinkServiceClient;
 use crate::transport::handshake::pb::link_service_server::{LinkService, LinkServiceServer};
 use crate::transport::handshake::pb::{BeatResponse, Greeting, Heartbeat};
 use crate::transport::handshake::{SharedHandshake, pack, unpack};
+use crate::transport::is_valid_address;
 
 /// The time between two probes. A probe repeats the handshake on an open connection to a peer.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -117,7 +118,7 @@ impl<'a> Prober<'a> {
         let peer = self.introduction.callee;
         let answer = unpack(answer.into_inner());
         self.handshake.with(|it, now| it.verify(peer, self.host, &answer, now)).map_err(|error| match error {
-            HandshakeError::Waiting => Status::unavailable(error.to_string()),
+            HandshakeError::Waiting => founding(error),
             HandshakeError::Refused(reason) => Status::unauthenticated(reason),
         })
     }
@@ -147,9 +148,15 @@ impl<P: Wire> ProbeService<P> {
 #[tonic::async_trait]
 impl<P: Wire> LinkService for ProbeService<P> {
     async fn greet(&self, request: Request<Greeting>) -> Result<Response<Greeting>, Status> {
+        if let Some(caller) = self.0.member_of_other_cluster(&request)
+            && is_valid_address(&request.get_ref().address)
+        {
+            let greeting = unpack(request.get_ref().clone());
+            self.0.handshake.with(|it, _| it.on_other_cluster(caller, &greeting));
+        }
         let peer = self.0.peer(&request)?.context().peer;
         self.answer(peer, &request).map_err(|error| match error {
-            HandshakeError::Waiting => Status::unavailable(error.to_string()),
+            HandshakeError::Waiting => founding(error),
             HandshakeError::Refused(reason) => {
                 self.0.report_refusal(&request, peer, &reason);
                 refusal(reason)

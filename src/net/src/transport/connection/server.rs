@@ -46,6 +46,13 @@ impl<P: Wire> SharedLinks<P> {
         }
     }
 
+    /// The caller, if its certificate shows a member and it belongs to a cluster with another id.
+    pub(crate) fn member_of_other_cluster<T>(&self, request: &Request<T>) -> Option<NodeId> {
+        let Introduction { cluster_id, caller, .. } = read_introduction(request.metadata()).ok()?;
+        let proved = request.extensions().get::<tls::PeerIdentity>()?.subject();
+        (proved == Some(Subject::Node(caller)) && cluster_id != self.identity.cluster_id).then_some(caller)
+    }
+
     /// Identifies who makes a call.
     fn caller<T>(&self, request: &Request<T>) -> Result<StreamOrigin<P>, Status> {
         let caller =

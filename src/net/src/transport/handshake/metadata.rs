@@ -18,6 +18,7 @@ const PROCESS_ID: &str = "process-id";
 const SIGNATURE: &str = "signature-bin";
 const STREAM: &str = "stream";
 const REMOVED: &str = "removed";
+const FOUNDING: &str = "founding";
 
 /// Writes the fields of `introduction` into the gRPC metadata of a stream.
 pub(crate) fn write_introduction(introduction: &Introduction, metadata: &mut MetadataMap) {
@@ -75,6 +76,18 @@ pub(crate) fn removal(id: NodeId) -> Status {
 /// Whether a refusal says that the caller was removed.
 pub(crate) fn is_removal(status: &Status) -> bool {
     status.metadata().contains_key(REMOVED)
+}
+
+/// Puts a caller off until the founders of a new cluster have met.
+pub(crate) fn founding(why: impl Display) -> Status {
+    let mut status = Status::unavailable(why.to_string());
+    status.metadata_mut().insert(FOUNDING, AsciiMetadataValue::from(1));
+    status
+}
+
+/// Whether a link only waits for the founders of a new cluster.
+pub(crate) fn is_founding(status: &Status) -> bool {
+    status.metadata().contains_key(FOUNDING)
 }
 
 fn read<T: FromStr>(metadata: &MetadataMap, key: &'static str) -> Result<T, Status> {

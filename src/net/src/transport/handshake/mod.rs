@@ -48,7 +48,9 @@ impl SharedHandshake {
         let mut handshake = self.handshake.lock().unwrap_or_else(PoisonError::into_inner);
         handshake.on_durable((self.durable)());
         let before = handshake.witness();
-        let result = work(&mut handshake, Time::from_origin(self.started.elapsed()));
+        let now = Time::from_origin(self.started.elapsed());
+        handshake.on_time(now);
+        let result = work(&mut handshake, now);
         if let (None, Some(witness)) = (before, handshake.witness()) {
             (self.on_outdated)(witness);
         }
@@ -68,6 +70,7 @@ pub(super) fn pack(greeting: Greeting) -> pb::Greeting {
         address: greeting.address,
         first_state: greeting.first_state,
         is_first: greeting.is_first,
+        founders: greeting.founders.into_iter().map(|id| id.0).collect(),
         shared_options: greeting
             .shared_options
             .into_iter()
@@ -87,6 +90,7 @@ pub(super) fn unpack(packed: pb::Greeting) -> Greeting {
         address: packed.address,
         first_state: packed.first_state,
         is_first: packed.is_first,
+        founders: packed.founders.into_iter().map(NodeId).collect(),
         shared_options: packed.shared_options.into_iter().map(|option| (option.name, option.value)).collect(),
     }
 }

@@ -1,0 +1,241 @@
+//! [`Founding`]: decides whether a node may act as a founder of its cluster.
+//!
+//! A founder votes from its first start on. A member that has lost its disk looks just like one, but has forgotten its
+//! votes and its log, and a quorum of such members would begin a second history. Neither an empty directory nor a silent
+//! peer tells the two apart. So every node, however it was [launched](Launch), follows these rules:
+//!
+//! 1. **A founder takes no part in the protocol without proof that the cluster is new.** The proof is the word of all
+//!    other founders that they do not remember the node, and that they name the same founders. A supervisor can replace
+//!    that word, because it sees all directories.
+//! 2. **Members that joined later can object.** All founders may have lost their disks, and a sole founder has nobody to
+//!    ask. Running members keep calling the node, so it listens to them for an [`OBJECTION_PERIOD`].
+//! 3. **The founders never change.** A node saves them with its proof, and does not start with a configuration that would
+//!    give its log other voters.
+//!
+//! The [handshake](super::handshake) carries the questions and the answers. A node that a peer remembers starts again as a
+//! member that has lost its data.
+//!
+//! Left out: if all founders lose their disks while all later members are unreachable, nobody is left to object in time.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use consensusctl_core::text::joined;
+use consensusctl_core::{Configuration, DataId, Index, Lsn, NodeId, Time};
+use consensusctl_wal::{IncarnationStart, PeerMarkers};
+
+/// How long a founder listens to other members before it believes that the cluster is new. An attempt to call a node ends
+/// within a second, and a running member then calls again.
+pub(super) const OBJECTION_PERIOD: Duration = Duration::from_secs(2);
+
+/// Where the settings of a node come from, which decides what the settings prove.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Launch {
+    /// A configuration or an invitation, which may be a copy from before the cluster ran. It proves nothing.
+    #[default]
+    Configured,
+    /// etcd's flags, which stay the same whatever has happened since. They prove nothing, and name no cluster id, so a sole
+    /// founder must also heed the members of clusters with other ids.
+    EtcdFlags,
+    /// A program that starts all members, and lets a node create its data only if no member has any.
+    Supervised,
+}
+
+/// What a starting node has found.
+pub(super) struct Evidence<'a> {
+    pub(super) me: NodeId,
+    pub(super) launch: Launch,
+    /// The founders according to the node's settings.
+    pub(super) listed: BTreeSet<NodeId>,
+    /// The members of the recovered replica.
+    pub(super) members: &'a Configuration,
+    pub(super) run: &'a IncarnationStart,
+    /// Whether the data comes from a backup, which only a cluster with a new id accepts.
+    pub(super) is_restored: bool,
+    pub(super) markers: &'a PeerMarkers,
+}
+
+/// A node's settings name other founders than those with which its data began.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the cluster was founded with the members {}, but the configuration lists {}: undo that edit, and change the members \
+     with `consensusctl member`",
+    joined(.saved),
+    joined(.listed)
+)]
+pub struct FoundersChanged {
+    saved: BTreeSet<NodeId>,
+    listed: BTreeSet<NodeId>,
+}
+
+/// A member of a cluster with another id remembers an earlier node at the address of a sole founder.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct Objection {
+    /// The address of that member, as `host:port`.
+    pub address: String,
+    /// Whether the node had already founded a cluster of its own, which may have acknowledged writes.
+    pub is_late: bool,
+}
+
+/// How far a node has come with the proof that its cluster is new. The default is a node that needs none.
+#[derive(Clone, Debug, Default)]
+pub struct Founding {
+    /// Empty if the node is no founder, or is one that has lost its data.
+    founders: BTreeSet<NodeId>,
+    /// The other founders. Empty under a supervisor.
+    witnesses: BTreeSet<NodeId>,
+    /// Whether the node has chosen the id of its cluster itself, and began empty.
+    has_own_id: bool,
+    stage: Stage,
+    objection: Option<Objection>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+enum Stage {
+    /// The node waits for these witnesses, and for the end of the period for objections, once that has begun.
+    Asking { awaited: BTreeSet<NodeId>, until: Option<Time> },
+    /// A sole founder has its proof, but has not saved it.
+    Saving,
+    #[default]
+    Proven,
+}
+
+impl Founding {
+    /// Decides what a starting node still has to prove.
+    pub(super) fn decide(evidence: Evidence<'_>) -> Result<Self, FoundersChanged> {
+        let Evidence { me, launch, listed, members, run, is_restored, markers } = evidence;
+        let others = |founders: &BTreeSet<NodeId>| match launch {
+            Launch::Supervised => BTreeSet::new(),
+            Launch::Configured | Launch::EtcdFlags => founders - &BTreeSet::from([me]),
+        };
+        if run.found.data_id != DataId::BOOTSTRAP {
+            return Ok(Self { witnesses: others(&listed), ..Self::default() });
+        }
+        // After a membership change, the log names the voters, whatever the settings say.
+        let has_first_members = members.index == Index::ZERO;
+        let listed = if has_first_members { members.ids().collect() } else { listed };
+        let saved = saved_founders(me, markers);
+        if let Some(saved) = saved.clone().filter(|saved| has_first_members && *saved != listed) {
+            return Err(FoundersChanged { saved, listed });
+        }
+        let is_alone = listed.len() == 1;
+        let has_own_data = is_restored || run.found.last_lsn > Lsn::ZERO;
+        let has_run = saved.is_some() || !markers.of.is_empty() || (is_alone && has_own_data);
+        let founders = saved.unwrap_or(listed);
+        let witnesses = others(&founders);
+        let stage = if has_run || launch == Launch::Supervised {
+            Stage::Proven
+        } else {
+            Stage::Asking { awaited: witnesses.clone(), until: None }
+        };
+        let has_own_id = launch == Launch::EtcdFlags && is_alone && !is_restored;
+        Ok(Self { founders, witnesses, has_own_id, stage, objection: None })
+    }
+
+    /// Whether the node still lacks the proof that its cluster is new.
+    pub fn is_asking(&self) -> bool {
+        matches!(self.stage, Stage::Asking { .. })
+    }
+
+    /// The other founders that have not yet confirmed that the cluster is new.
+    pub fn awaited(&self) -> Vec<NodeId> {
+        match &self.stage {
+            Stage::Asking { awaited, .. } => awaited.iter().copied().collect(),
+            Stage::Saving | Stage::Proven => Vec::new(),
+        }
+    }
+
+    /// Whether the node may run its protocol. Among several founders, it may at once: without links, it decides nothing.
+    pub fn may_run(&self) -> bool {
+        !self.witnesses.is_empty() || self.stage == Stage::Proven
+    }
+
+    /// The reason why the node must end, if a member of another cluster has given one.
+    pub fn objection(&self) -> Option<&Objection> {
+        self.objection.as_ref()
+    }
+
+    /// The founders that the node names to its peers.
+    pub(super) fn founders(&self) -> &BTreeSet<NodeId> {
+        &self.founders
+    }
+
+    /// The founders that the node must save: none as long as it has no proof.
+    pub(super) fn proven_founders(&self) -> BTreeSet<NodeId> {
+        if self.is_asking() { BTreeSet::new() } else { self.founders.clone() }
+    }
+
+    /// Whether `peer` is a founder that would ask this node after losing its disk.
+    pub(super) fn is_witness(&self, peer: NodeId) -> bool {
+        self.witnesses.contains(&peer)
+    }
+
+    /// Whether other founders have confirmed that this node is new.
+    pub(super) fn has_consent(&self) -> bool {
+        !self.founders.is_empty() && !self.witnesses.is_empty() && !self.is_asking()
+    }
+
+    /// Lets a sole founder's period for objections begin and end.
+    pub(super) fn on_time(&mut self, now: Time) {
+        if let Stage::Asking { until, .. } = &mut self.stage
+            && self.witnesses.is_empty()
+            && self.objection.is_none()
+            && now >= *until.get_or_insert(now + OBJECTION_PERIOD)
+        {
+            self.stage = Stage::Saving;
+        }
+    }
+
+    /// Notes that the file `peers` has these `founders`.
+    pub(super) fn on_saved(&mut self, founders: &BTreeSet<NodeId>) {
+        if self.stage == Stage::Saving && *founders == self.founders && self.objection.is_none() {
+            self.stage = Stage::Proven;
+        }
+    }
+
+    /// Takes the word of a `peer` that does not remember this node. `theirs` are the founders that the peer names, if any.
+    pub(super) fn on_unknown_to(
+        &mut self,
+        peer: NodeId,
+        theirs: &BTreeSet<NodeId>,
+        now: Time,
+    ) -> Result<(), String> {
+        let Stage::Asking { awaited, until } = &mut self.stage else { return Ok(()) };
+        if !theirs.is_empty() && *theirs != self.founders {
+            return Err(format!(
+                "node {peer} has the founders {}, but this replica has {}: to extend a cluster, run `member add`, and start \
+                 the new node with an empty directory and --join",
+                joined(theirs),
+                joined(&self.founders)
+            ));
+        }
+        // The period begins with the first greeting, which shows that the network works.
+        if now >= *until.get_or_insert(now + OBJECTION_PERIOD) && awaited.remove(&peer) && awaited.is_empty()
+        {
+            self.stage = Stage::Proven;
+        }
+        Ok(())
+    }
+
+    /// Hears a member of another cluster, at `address`, that remembers an earlier node in this node's place. Returns whether
+    /// this node must end.
+    pub(super) fn on_remembered_elsewhere(&mut self, address: &str) -> bool {
+        if self.has_own_id && self.objection.is_none() {
+            let is_late = self.stage == Stage::Proven;
+            self.objection = Some(Objection { address: address.to_owned(), is_late });
+        }
+        self.objection.is_some()
+    }
+}
+
+/// The founders with which a node's data began, as far as the file `peers` tells.
+fn saved_founders(me: NodeId, markers: &PeerMarkers) -> Option<BTreeSet<NodeId>> {
+    if !markers.founders.is_empty() {
+        return Some(markers.founders.clone());
+    }
+    // Only a sole founder can commit without ever meeting a peer.
+    (markers.of.is_empty() && markers.committed.is_some()).then(|| [me].into())
+}
+
+#[cfg(test)]
+mod tests;

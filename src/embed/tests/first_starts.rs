@@ -1,0 +1,79 @@
+//! Copies of invitations do not found a cluster a second time. `tests/cluster/rules/founding` has the other ways to start.
+
+#![expect(clippy::unwrap_used, reason = "tests panic on anything unexpected")]
+
+use std::fs;
+use std::net::TcpListener;
+use std::path::Path;
+
+use consensusctl_embed::{Cluster, Node, NodeOptions, Protocol, StateMachine};
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Flag(bool);
+
+impl StateMachine for Flag {
+    type Command = ();
+    type Query = ();
+    type Reply = bool;
+
+    fn apply(&mut self, (): ()) -> bool {
+        self.0 = true;
+        self.0
+    }
+
+    fn query(&self, (): ()) -> bool {
+        self.0
+    }
+}
+
+/// Sets a host up as a deployment tool would: with an empty directory, and with a copy of the invitation.
+async fn set_up(cluster: &Cluster, hosts: &Path, id: u64) -> Node<Flag> {
+    let invitation = hosts.join(format!("invitation-{id}"));
+    fs::copy(cluster.invitation(id), &invitation).unwrap();
+    let dir = hosts.join(id.to_string());
+    if dir.exists() {
+        fs::remove_dir_all(&dir).unwrap();
+    }
+    Node::join(invitation, dir, NodeOptions::default()).await.unwrap()
+}
+
+async fn rebuilt_hosts_found_nothing(protocol: Protocol, size: u64) {
+    // A host of its own keeps other tests from the ports while a node is down. Only Linux has such hosts.
+    let [a, b] = [(); 2].map(|()| rand::random_range(1..=254));
+    let host = if cfg!(target_os = "linux") { format!("127.79.{a}.{b}") } else { "127.0.0.1".to_owned() };
+    let ports: Vec<_> = (0..size).map(|_| TcpListener::bind((&*host, 0)).unwrap()).collect();
+    let addresses: Vec<_> = ports.into_iter().map(|port| port.local_addr().unwrap().to_string()).collect();
+    let hosts = tempfile::tempdir().unwrap();
+    let cluster = Cluster::create::<Flag>(hosts.path().join("operator"), protocol, &addresses).unwrap();
+    let mut nodes = Vec::new();
+    for id in 1..=size {
+        nodes.push(set_up(&cluster, hosts.path(), id).await);
+    }
+    for node in &nodes {
+        node.ready().await.unwrap();
+    }
+    while nodes[0].execute(&()).await.is_err() {}
+    for node in nodes.drain(..) {
+        node.stop().await;
+    }
+
+    // All but the last are a quorum.
+    for id in 1..size {
+        nodes.push(set_up(&cluster, hosts.path(), id).await);
+    }
+    assert!(nodes[0].query(&()).await.is_err(), "they serve a second history");
+    let last = Node::<Flag>::open(hosts.path().join(size.to_string()), NodeOptions::default()).await.unwrap();
+    let answers = tokio::join!(nodes[0].query(&()), last.query(&()));
+    assert!(!matches!(answers, (Ok(false), _) | (_, Ok(false))), "the write is gone");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rebuilt_hosts_found_no_second_raft_cluster() {
+    rebuilt_hosts_found_nothing(Protocol::Raft, 3).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rebuilt_hosts_found_no_second_pbft_cluster() {
+    rebuilt_hosts_found_nothing(Protocol::Pbft, 4).await;
+}
