@@ -169,7 +169,7 @@ impl Handshake {
         self.durable = durable;
     }
 
-    /// Notes the time. Must be called regularly while the node [may not run](Founding::may_run).
+    /// Notes the time. Must be called regularly while the node is a [founder without proof](Founding::is_asking).
     pub fn on_time(&mut self, now: Time) {
         if self.setup.founding.is_asking() && self.witness.is_none() {
             self.setup.founding.on_time(now);

@@ -242,12 +242,14 @@ fn unproven() -> Handshake {
 fn an_empty_node_opens_no_link_before_all_peers_have_spoken_and_its_marker_is_durable() {
     let mut node = unproven();
     let mut peer = run(None, DataId::BOOTSTRAP, (0, 0), 10);
-    node.verify(NodeId(3), "c", &peer.greeting(NODE, Time::ZERO, true), Time::ZERO).unwrap();
-    let now = Time::ZERO + OBJECTION_PERIOD;
-    for is_known in [false, true] {
-        assert_eq!(greet(&mut node, &mut peer, now).unwrap_err(), HandshakeError::Waiting);
+    let all_have_spoken = Time::ZERO + OBJECTION_PERIOD;
+    let now = all_have_spoken + OBJECTION_PERIOD;
+    for (time, is_known) in [(Time::ZERO, false), (all_have_spoken, false), (now, true)] {
+        assert_eq!(greet(&mut node, &mut peer, time).unwrap_err(), HandshakeError::Waiting);
         assert_eq!(node.remembered().of.contains_key(&WITNESS), is_known);
-        node.verify(NodeId(3), "c", &peer.greeting(NODE, now, true), now).unwrap();
+        if time == all_have_spoken {
+            node.verify(NodeId(3), "c", &peer.greeting(NODE, time, true), time).unwrap();
+        }
     }
     node.on_stored(&node.remembered().clone());
     greet(&mut node, &mut peer, now).unwrap();

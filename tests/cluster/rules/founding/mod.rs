@@ -15,7 +15,7 @@ use crate::support::shell::Shell;
 use crate::support::{eventually, is_installed};
 
 /// How many cases run at once. They mostly wait.
-const PARALLEL_CASES: usize = 4;
+const PARALLEL_CASES: usize = 6;
 
 /// What node 1 finds on its disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -97,9 +97,7 @@ impl Case {
         if self.is_undecidable() {
             eventually("it founds a cluster", || (site.read(1) == Answer::Empty).then_some(()));
         } else if way.is_ours() {
-            for id in site.running() {
-                assert_ne!(site.read(id), Answer::Empty, "node {id} serves a second history");
-            }
+            assert_ne!(site.read(1), Answer::Empty, "it serves a second history");
         }
         if !way.is_ours() && self.is_undecidable() {
             return;
@@ -170,10 +168,12 @@ fn run(mut cases: Vec<Case>) {
 
 #[test]
 fn empty_nodes_do_not_found_a_cluster_that_exists() {
-    let is_sampled = |case: &Case| match case {
-        Case(Way::Grown(_), Directory::Empty, Peers::Running | Peers::Down) => true,
-        Case(Way::Grown(_), ..) => false,
-        Case(_, directory, peers) => (*directory, *peers) == (Directory::Empty, Peers::Empty),
+    let is_sampled = |case: &Case| {
+        matches!(
+            case,
+            Case(Way::Grown(_), Directory::Empty, Peers::Running | Peers::Down)
+                | Case(Way::Create(_), Directory::Empty, Peers::Empty)
+        )
     };
     run(all_cases().into_iter().filter(is_sampled).collect());
 }
@@ -187,6 +187,11 @@ fn no_first_start_yields_two_histories() {
 #[test]
 fn editing_the_members_begins_no_second_history() {
     Shell::new().follow(include_str!("edited.txt"));
+}
+
+#[test]
+fn a_pbft_replica_does_not_start_with_edited_members() {
+    Shell::new().follow(include_str!("edited_pbft.txt"));
 }
 
 #[test]

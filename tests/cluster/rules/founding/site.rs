@@ -262,12 +262,10 @@ impl Site {
         }
     }
 
-    /// The nodes that have not ended. Node 1 stands for a whole cluster of `cluster up`.
+    /// The nodes that have not ended.
     pub(super) fn running(&mut self) -> Vec<u64> {
         self.processes.retain(|_, process| process.0.try_wait().unwrap().is_none());
-        let is_up =
-            self.way == Way::Up && self.lab.state_dir().join(&self.lab.name).join("children.json").exists();
-        self.processes.keys().copied().chain(is_up.then_some(1)).collect()
+        self.processes.keys().copied().collect()
     }
 
     fn etcdctl(&self, id: u64, args: &[&str]) -> CommandOutput {

@@ -92,9 +92,9 @@ pub struct Founding {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 enum Stage {
-    /// The node waits for these witnesses, and for the end of the period for objections, once that has begun.
+    /// The node waits for these witnesses, and then for the end of the period for objections.
     Asking { awaited: BTreeSet<NodeId>, until: Option<Time> },
-    /// A sole founder has its proof, but has not saved it.
+    /// The node has its proof, but has not saved it.
     Saving,
     #[default]
     Proven,
@@ -111,17 +111,19 @@ impl Founding {
         if run.found.data_id != DataId::BOOTSTRAP {
             return Ok(Self { witnesses: others(&listed), ..Self::default() });
         }
-        // After a membership change, the log names the voters, whatever the settings say.
-        let has_first_members = members.index == Index::ZERO;
-        let listed = if has_first_members { members.ids().collect() } else { listed };
-        let saved = saved_founders(me, markers);
-        if let Some(saved) = saved.clone().filter(|saved| has_first_members && *saved != listed) {
-            return Err(FoundersChanged { saved, listed });
+        // The members come from the settings until the log or a snapshot names them.
+        let current: BTreeSet<NodeId> = members.ids().collect();
+        let saved = Some(markers.founders.clone()).filter(|saved| !saved.is_empty());
+        if let Some(saved) = &saved
+            && members.index == Index::ZERO
+            && *saved != current
+        {
+            return Err(FoundersChanged { saved: saved.clone(), listed: current });
         }
-        let is_alone = listed.len() == 1;
+        let is_alone = saved.as_ref().unwrap_or(&current).len() == 1;
         let has_own_data = is_restored || run.found.last_lsn > Lsn::ZERO;
         let has_run = saved.is_some() || !markers.of.is_empty() || (is_alone && has_own_data);
-        let founders = saved.unwrap_or(listed);
+        let founders = saved.unwrap_or(current);
         let witnesses = others(&founders);
         let stage = if has_run || launch == Launch::Supervised {
             Stage::Proven
@@ -175,10 +177,10 @@ impl Founding {
         !self.founders.is_empty() && !self.witnesses.is_empty() && !self.is_asking()
     }
 
-    /// Lets a sole founder's period for objections begin and end.
+    /// Lets the period for objections begin and end. It begins with the last answer, so that all founders finish together.
     pub(super) fn on_time(&mut self, now: Time) {
-        if let Stage::Asking { until, .. } = &mut self.stage
-            && self.witnesses.is_empty()
+        if let Stage::Asking { awaited, until } = &mut self.stage
+            && awaited.is_empty()
             && self.objection.is_none()
             && now >= *until.get_or_insert(now + OBJECTION_PERIOD)
         {
@@ -200,7 +202,7 @@ impl Founding {
         theirs: &BTreeSet<NodeId>,
         now: Time,
     ) -> Result<(), String> {
-        let Stage::Asking { awaited, until } = &mut self.stage else { return Ok(()) };
+        let Stage::Asking { awaited, .. } = &mut self.stage else { return Ok(()) };
         if !theirs.is_empty() && *theirs != self.founders {
             return Err(format!(
                 "node {peer} has the founders {}, but this replica has {}: to extend a cluster, run `member add`, and start \
@@ -209,11 +211,8 @@ impl Founding {
                 joined(&self.founders)
             ));
         }
-        // The period begins with the first greeting, which shows that the network works.
-        if now >= *until.get_or_insert(now + OBJECTION_PERIOD) && awaited.remove(&peer) && awaited.is_empty()
-        {
-            self.stage = Stage::Proven;
-        }
+        awaited.remove(&peer);
+        self.on_time(now);
         Ok(())
     }
 
@@ -226,15 +225,6 @@ impl Founding {
         }
         self.objection.is_some()
     }
-}
-
-/// The founders with which a node's data began, as far as the file `peers` tells.
-fn saved_founders(me: NodeId, markers: &PeerMarkers) -> Option<BTreeSet<NodeId>> {
-    if !markers.founders.is_empty() {
-        return Some(markers.founders.clone());
-    }
-    // Only a sole founder can commit without ever meeting a peer.
-    (markers.of.is_empty() && markers.committed.is_some()).then(|| [me].into())
 }
 
 #[cfg(test)]

@@ -1,4 +1,3 @@
-use consensusctl_core::{CommitPoint, Epoch};
 use consensusctl_wal::{RollbackMarker, SignedMarker};
 
 use super::*;
@@ -64,12 +63,10 @@ fn a_founder_that_has_run_asks_nobody() {
 
 #[test]
 fn other_founders_than_the_saved_ones_are_refused() {
-    let committed = Some(CommitPoint { epoch: Epoch(1), index: Index(2) });
-    let was_alone = PeerMarkers { committed, ..PeerMarkers::default() };
     let saved = PeerMarkers { founders: ids(3), ..PeerMarkers::default() };
     for launch in LAUNCHES {
-        for (count, markers) in [(1, &saved), (5, &saved), (3, &was_alone)] {
-            assert!(decide(launch, count, 5, markers).is_err(), "{launch:?} {count}");
+        for count in [1, 5] {
+            assert!(decide(launch, count, 5, &saved).is_err(), "{launch:?} {count}");
         }
     }
 }
@@ -85,6 +82,8 @@ fn the_proof_needs_every_founder_and_the_same_list() {
     }
     assert_eq!(founding.awaited(), [NodeId(3)]);
     founding.on_unknown_to(NodeId(3), &ids(3), later).unwrap();
+    assert!(founding.is_asking(), "later members can still object");
+    founding.on_time(later + OBJECTION_PERIOD);
     assert!(founding.has_consent());
 }
 
