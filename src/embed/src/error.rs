@@ -22,9 +22,12 @@ pub enum CallError {
         /// The version that the cluster runs. See [`Cluster::upgrade`](crate::Cluster::upgrade).
         active_version: u32,
     },
-    /// The command was executed, but its reply is too large, or does not fit the caller's type of replies.
+    /// The command was executed, but its reply is too large, or the caller's type of replies cannot hold all of it.
     #[error("executed, but the reply is unusable: {0}")]
     UnusableReply(String),
+    /// The state machine panicked while it answered this query. Nothing was changed, and the cluster goes on.
+    #[error("the query panicked: the standard error of the members shows where")]
+    QueryPanicked,
 }
 
 impl From<NodeError> for CallError {

@@ -68,8 +68,6 @@
 //! # Left out
 //!
 //! - Backups, and the recovery from the loss of a quorum.
-//! - Comparing the members' states on Raft. They diverge unnoticed if a state machine is not deterministic, or is changed
-//!   without a new [`VERSION`](StateMachine::VERSION).
 //! - Revoking a client, and renewing a certificate. Certificates last five years; replace members and clients before.
 //! - Large states. Each snapshot encodes the whole state, and PBFT takes one every 128 slots. For more than a few
 //!   megabytes, implement the trait `StateMachine` of `consensusctl-core`, and run it with `consensusctl-node`.

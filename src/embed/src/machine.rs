@@ -10,7 +10,7 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::encoding::{decode, decode_call, encode};
+use crate::encoding::{Checks, Encoded, decode, decode_call, encode, encode_reply};
 
 /// The size limit of an encoded command or query, in bytes.
 pub const MAX_COMMAND_BYTES: usize = 1 << 20;
@@ -22,11 +22,11 @@ pub const MAX_REPLY_BYTES: usize = 1 << 20;
 
 /// A deterministic state machine. [`Default`] is the state before the first command.
 ///
-/// Every node applies the same commands in the same order, and must reach the same state with the same replies. So use
-/// no clock and no random numbers, and use `BTreeMap` and `BTreeSet` in place of `HashMap` and `HashSet`.
+/// Every node applies the same commands in the same order, and must reach the same state with the same replies. So the
+/// result of a command must not depend on a clock, on random numbers, or on the order in which a `HashMap` is iterated.
 ///
-/// A node that restarts continues from the serialized state, so serializing must lose nothing. Skip no field, and nest no
-/// value that is serialized as nothing in an `Option`: `Some(None)` and `Some(())` come back as `None`.
+/// A node that restarts continues from the serialized state, so a field that serde skips must not affect any result.
+/// Nodes check that the state reads back as it was written: when they start, and as the state changes.
 ///
 /// Values are encoded as `MessagePack`, with the names of fields and variants. A command or a query may nest 32 levels
 /// deep, and a state or a reply 256 levels. So the depth of the state must not grow with the number of commands.
@@ -47,14 +47,16 @@ pub trait StateMachine: Serialize + DeserializeOwned + Clone + Default + Send + 
     /// Applies a command. This method must not panic: every node would stop, and again after each restart.
     fn apply(&mut self, command: Self::Command) -> Self::Reply;
 
-    /// Answers a query from the current state. This method must not panic either.
+    /// Answers a query from the current state. A panic fails only this call, with
+    /// [`CallError::QueryPanicked`](crate::CallError::QueryPanicked), unless the program is built to abort on panics.
     fn query(&self, query: Self::Query) -> Self::Reply;
 
     /// How the previous version's state becomes a state of this version; `None` for version 1.
     ///
     /// A program with this version runs the previous version until [`Cluster::upgrade`](crate::Cluster::upgrade). In the
     /// meantime, calls and replies are converted by their names. A call that the previous version cannot decode
-    /// completely fails with [`CallError::Unsupported`](crate::CallError::Unsupported).
+    /// completely fails with [`CallError::Unsupported`](crate::CallError::Unsupported), and a reply that the caller
+    /// cannot decode completely with [`CallError::UnusableReply`](crate::CallError::UnusableReply).
     fn migration() -> Option<Migration<Self>> {
         None
     }
@@ -102,13 +104,16 @@ pub(crate) struct Version {
     pub(crate) migrate: Option<Migrate>,
 }
 
-/// All versions up to `M`, beginning with version 1. Fails if a migration is missing.
+/// All versions up to `M`, beginning with version 1. Fails if a migration is missing, or an empty state does not read back.
 pub(crate) fn versions_of<M: StateMachine>() -> Result<Vec<Version>, String> {
     let (mut versions, migrate) = match M::migration() {
         Some(Migration { earlier, migrate, .. }) => (earlier()?, Some(migrate)),
         None if M::VERSION == 1 => (Vec::new(), None),
         None => return Err(format!("version {} of the state machine has no `migration`", M::VERSION)),
     };
+    if let Err(why) = M::default().encode_state() {
+        return Err(format!("in version {} of the state machine, {why}", M::VERSION));
+    }
     versions.push(Version {
         empty: || Box::new(M::default()),
         decode: |bytes| Ok(Box::new(decode::<M>(bytes)?)),
@@ -122,31 +127,36 @@ pub(crate) fn versions_of<M: StateMachine>() -> Result<Vec<Version>, String> {
 pub(crate) enum NoReply {
     /// The call cannot be decoded, so nothing was done.
     UnknownCall,
-    /// The call was carried out, but its reply cannot be encoded.
+    /// The call was carried out, but its reply does not read back.
     UnencodableReply,
 }
 
+/// Why a state whose encoding is not [canonical](Encoded::is_canonical) cannot be compared between nodes.
+pub(crate) const NOT_CANONICAL: &str =
+    "equal states are serialized in different orders: use the collections of the standard library";
+
 /// A [`StateMachine`] whose calls and replies are bytes.
 pub(crate) trait AnyMachine: Any + Send + Sync {
-    fn apply_encoded(&mut self, command: &[u8]) -> Result<Bytes, NoReply>;
-    fn query_encoded(&self, query: &[u8]) -> Result<Bytes, NoReply>;
-    fn encode_state(&self) -> Result<Bytes, String>;
+    fn apply_encoded(&mut self, command: &[u8], checks: Checks) -> Result<Bytes, NoReply>;
+    fn query_encoded(&self, query: &[u8], checks: Checks) -> Result<Bytes, NoReply>;
+    /// Fails if the state does not read back.
+    fn encode_state(&self) -> Result<Encoded, String>;
     fn duplicate(&self) -> Box<dyn AnyMachine>;
 }
 
 impl<M: StateMachine> AnyMachine for M {
-    fn apply_encoded(&mut self, command: &[u8]) -> Result<Bytes, NoReply> {
-        let reply = self.apply(decode_call(command).ok_or(NoReply::UnknownCall)?);
-        encode(&reply).map_err(|_| NoReply::UnencodableReply)
+    fn apply_encoded(&mut self, command: &[u8], checks: Checks) -> Result<Bytes, NoReply> {
+        let reply = self.apply(decode_call(command, checks).map_err(|_| NoReply::UnknownCall)?);
+        encode_reply(&reply, checks).map_err(|_| NoReply::UnencodableReply)
     }
 
-    fn query_encoded(&self, query: &[u8]) -> Result<Bytes, NoReply> {
-        let reply = self.query(decode_call(query).ok_or(NoReply::UnknownCall)?);
-        encode(&reply).map_err(|_| NoReply::UnencodableReply)
+    fn query_encoded(&self, query: &[u8], checks: Checks) -> Result<Bytes, NoReply> {
+        let reply = self.query(decode_call(query, checks).map_err(|_| NoReply::UnknownCall)?);
+        encode_reply(&reply, checks).map_err(|_| NoReply::UnencodableReply)
     }
 
-    fn encode_state(&self) -> Result<Bytes, String> {
-        encode(self)
+    fn encode_state(&self) -> Result<Encoded, String> {
+        encode(self).map_err(|why| format!("the state does not read back as it was written: {why}"))
     }
 
     fn duplicate(&self) -> Box<dyn AnyMachine> {

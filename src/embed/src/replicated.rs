@@ -1,6 +1,7 @@
 //! [`Replicated`]: what the engine replicates, which is the user's state machine together with its active version.
 
 use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -12,10 +13,11 @@ use consensusctl_core::{
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::encoding::{MAX_CALL_DEPTH, check_depth, decode, encode};
+use crate::encoding::{Checks, decode, encode_call};
 use crate::error::{CallError, Error};
 use crate::machine::{
-    AnyMachine, MAX_COMMAND_BYTES, MAX_REPLY_BYTES, NoReply, StateMachine, Version, versions_of,
+    AnyMachine, MAX_COMMAND_BYTES, MAX_REPLY_BYTES, NOT_CANONICAL, NoReply, StateMachine, Version,
+    versions_of,
 };
 
 /// How many bytes the large replies of one slot may have together. Under BFT, each replica holds all of them at once.
@@ -24,24 +26,39 @@ const MAX_SLOT_REPLY_BYTES: usize = 32 << 20;
 /// The size up to which a reply is delivered whatever else its slot contains, in bytes.
 const SMALL_REPLY_BYTES: usize = 16 << 10;
 
+/// How many bytes of state a node may check for each command, in addition to the command's own size.
+///
+/// A check encodes the whole state. So a small state is checked after every slot, and a larger one less often, at a
+/// constant cost for each command.
+const CHECKED_BYTES_PER_COMMAND: usize = 512;
+
 /// An encoded command or query of the user's state machine.
 #[derive(Clone, Debug, Encode, Decode)]
 pub(crate) struct Call {
     /// The version of the state machine in the caller's program, for those who inspect a log. The active version
-    /// decodes the call by its names.
+    /// decodes the call by its names. The highest bit is [`Call::ALL_CHECKS`].
     version: u32,
     bytes: Bytes,
 }
 
 impl Call {
-    pub(crate) fn new<M: StateMachine>(call: &impl Serialize) -> Result<Self, CallError> {
-        let bytes = encode(call).map_err(CallError::NotExecuted)?;
+    /// Asks for [`Checks::All`].
+    const ALL_CHECKS: u32 = 1 << 31;
+
+    pub(crate) fn new<M: StateMachine>(
+        call: &(impl Serialize + DeserializeOwned),
+    ) -> Result<Self, CallError> {
+        let unreadable = |why| format!("the call does not read back as it was written: {why}");
+        let bytes = encode_call(call).map_err(|why| CallError::NotExecuted(unreadable(why)))?;
         if bytes.len() > MAX_COMMAND_BYTES {
             let why = format!("the call has {} bytes, but the limit is {MAX_COMMAND_BYTES}", bytes.len());
             return Err(CallError::NotExecuted(why));
         }
-        check_depth(&bytes, MAX_CALL_DEPTH).map_err(CallError::NotExecuted)?;
-        Ok(Self { version: M::VERSION, bytes })
+        Ok(Self { version: M::VERSION | Self::ALL_CHECKS, bytes })
+    }
+
+    fn checks(&self) -> Checks {
+        if self.version & Self::ALL_CHECKS == 0 { Checks::Basic } else { Checks::All }
     }
 }
 
@@ -66,19 +83,27 @@ pub(crate) enum Outcome {
     /// The command has no reply.
     Done,
     /// The command was not applied, because this active version cannot decode it, or its sender may not send it.
+    ///
+    /// This is a result like any other, also on Raft. The proposing node cannot know which version will be active at the
+    /// command's slot, and stopping instead would let one caller with other types stop all nodes. A program that refuses
+    /// what another one has applied gets a different result, which the engine notices.
     Unsupported(u32),
-    /// The command was applied, but its reply is too large or cannot be encoded.
+    /// The command was applied, but its reply is too large or does not read back.
     Undeliverable,
+    /// The query has panicked. The message is left out, because it may differ between replicas.
+    QueryPanicked,
 }
 
 impl Outcome {
     /// The reply for the caller.
-    pub(crate) fn into_reply<R: DeserializeOwned>(self) -> Result<R, CallError> {
+    pub(crate) fn into_reply<R: Serialize + DeserializeOwned>(self) -> Result<R, CallError> {
         match self {
             Self::Reply(bytes) => decode(&bytes).map_err(CallError::UnusableReply),
             Self::Unsupported(active_version) => Err(CallError::Unsupported { active_version }),
+            Self::QueryPanicked => Err(CallError::QueryPanicked),
             Self::Done | Self::Undeliverable => {
-                Err(CallError::UnusableReply("it is too large, or cannot be encoded".to_owned()))
+                let why = "it is too large, or does not read back as it was written";
+                Err(CallError::UnusableReply(why.to_owned()))
             }
         }
     }
@@ -91,6 +116,9 @@ pub(crate) struct Replicated {
     active_version: u32,
     machine: Box<dyn AnyMachine>,
     fault_model: FaultModel,
+    /// The size of the state at its last check, less what commands have earned since: see
+    /// [`CHECKED_BYTES_PER_COMMAND`]. It is not replicated.
+    bytes_until_check: usize,
 }
 
 impl Replicated {
@@ -104,7 +132,13 @@ impl Replicated {
             )));
         };
         let machine = (first.empty)();
-        Ok(Self { versions, active_version: first_version, machine, fault_model: FaultModel::Crash })
+        Ok(Self {
+            versions,
+            active_version: first_version,
+            machine,
+            fault_model: FaultModel::Crash,
+            bytes_until_check: 0,
+        })
     }
 
     pub(crate) fn active_version(&self) -> u32 {
@@ -126,12 +160,17 @@ impl Replicated {
             let next = version(&self.versions, self.active_version).and_then(|next| next.migrate.as_ref());
             let migrate = next.expect("a node stops before an upgrade to a version that it lacks");
             self.machine = migrate(self.machine.duplicate());
+            self.bytes_until_check = 0;
         }
     }
 
     /// Runs a query. `room` is the number of bytes that its reply may have.
     fn answer(&self, query: &Call, room: usize) -> Outcome {
-        self.outcome(self.machine.query_encoded(&query.bytes), room)
+        // A query cannot change the state, so the state is intact after a panic.
+        match catch_unwind(AssertUnwindSafe(|| self.machine.query_encoded(&query.bytes, query.checks()))) {
+            Ok(reply) => self.outcome(reply, room),
+            Err(_) => Outcome::QueryPanicked,
+        }
     }
 
     fn outcome(&self, reply: Result<Bytes, NoReply>, room: usize) -> Outcome {
@@ -144,18 +183,13 @@ impl Replicated {
 
     /// Encodes the state for a snapshot.
     ///
-    /// Fails if the snapshot could not be restored, because it is about to replace the log. Under BFT, also fails if
-    /// equal states have different encodings, because the replicas could then agree on no checkpoint.
-    fn image(&self) -> Result<Image, String> {
-        let state =
-            self.machine.encode_state().map_err(|why| format!("the state cannot be serialized: {why}"))?;
-        let active = version(&self.versions, self.active_version).ok_or("there is no state machine")?;
-        let copy =
-            (active.decode)(&state).map_err(|why| format!("the state cannot be deserialized: {why}"))?;
-        if self.fault_model == FaultModel::Byzantine && copy.encode_state().as_ref() != Ok(&state) {
-            return Err("equal states are serialized differently: use `BTreeMap` and `BTreeSet`".to_owned());
-        }
-        Ok(Image { version: self.active_version, state })
+    /// Panics if the snapshot could not be restored. Under BFT, also panics if equal states have different encodings,
+    /// because the replicas could then agree on no checkpoint. The node stops with that reason, and keeps its log, so a
+    /// program with mended types recovers every command.
+    fn image(&self) -> Image {
+        let state = self.machine.encode_state().unwrap_or_else(|why| panic!("{why}"));
+        assert!(state.is_canonical || self.fault_model == FaultModel::Crash, "{NOT_CANONICAL}");
+        Image { version: self.active_version, state: state.bytes }
     }
 }
 
@@ -196,7 +230,9 @@ impl core::StateMachine for Replicated {
         let room = room.clamp(SMALL_REPLY_BYTES, MAX_REPLY_BYTES);
         match Command::from_bytes(proposal.command.clone()) {
             Ok(Command::Apply(call)) => {
-                let reply = self.machine.apply_encoded(&call.bytes);
+                let earned = CHECKED_BYTES_PER_COMMAND + call.bytes.len();
+                self.bytes_until_check = self.bytes_until_check.saturating_sub(earned);
+                let reply = self.machine.apply_encoded(&call.bytes, call.checks());
                 self.outcome(reply, room)
             }
             Ok(Command::Query(query)) => self.answer(&query, room),
@@ -207,6 +243,13 @@ impl core::StateMachine for Replicated {
             Ok(Command::Members(_)) => Outcome::Done,
             Err(_) if proposal.command.is_empty() => Outcome::Done,
             Ok(Command::Upgrade(_)) | Err(_) => Outcome::Unsupported(self.active_version),
+        }
+    }
+
+    /// Finds a state that has no usable [image](Self::image) long before the next snapshot would.
+    fn end_slot(&mut self) {
+        if self.bytes_until_check == 0 {
+            self.bytes_until_check = self.image().state.len();
         }
     }
 
@@ -222,9 +265,8 @@ impl core::StateMachine for Replicated {
         state.snapshot().digest()
     }
 
-    /// Panics if the user's state has no usable encoding. The node then stops with that reason, and keeps its log.
     fn snapshot(state: &mut State<Self>, _piece_bytes: usize) -> Arc<dyn Snapshot> {
-        let machine = state.machine.image().unwrap_or_else(|why| panic!("{why}"));
+        let machine = state.machine.image();
         State { applied: state.applied, clients: state.clients.clone(), machine }.snapshot()
     }
 
@@ -313,7 +355,7 @@ impl Restore<Replicated> for ImageRestore {
         let version = version(&empty.versions, image.version).ok_or(too_new)?;
         let machine = (version.decode)(&image.state).map_err(|why| {
             tracing::error!("version {} of the state machine has changed its types: {why}", image.version);
-            let what = "with this program's types, the state's version";
+            let what = "this program has other types than the one that stored the state, so its `VERSION`";
             RestoreError::Malformed {
                 piece: 1,
                 error: DecodeError::Invalid { what, value: image.version.into() },

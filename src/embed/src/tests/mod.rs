@@ -1,10 +1,11 @@
 //! Clusters in one process. `examples/queue` tests the tutorial's way with processes.
 
+mod mistakes;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::net::TcpListener;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use consensusctl_core::machine::Context;
@@ -93,6 +94,10 @@ struct Site {
 
 impl Site {
     fn new(protocol: Protocol, size: usize) -> Self {
+        Self::of::<Sum>(protocol, size)
+    }
+
+    fn of<M: StateMachine>(protocol: Protocol, size: usize) -> Self {
         // A host of its own keeps other tests from the ports while a node is down. Only Linux has such hosts.
         let [a, b] = [(); 2].map(|()| rand::random_range(1..=254));
         let host = if cfg!(target_os = "linux") { format!("127.78.{a}.{b}") } else { "127.0.0.1".to_owned() };
@@ -100,7 +105,7 @@ impl Site {
         let addresses: Vec<_> = ports.iter().map(|port| port.local_addr().unwrap().to_string()).collect();
         let dir = tempfile::tempdir().unwrap();
         let mut cluster =
-            Cluster::create::<Sum>(dir.path().join("operator"), protocol, &addresses[..size]).unwrap();
+            Cluster::create::<M>(dir.path().join("operator"), protocol, &addresses[..size]).unwrap();
         cluster.set_timeout(TIMEOUT);
         Self { cluster, addresses, dir }
     }
@@ -497,7 +502,7 @@ fn under_bft_only_the_operator_upgrades_or_stops_a_node() {
 #[test]
 fn the_encoding_is_pinned() {
     let add = Command::Apply(Call::new::<Sum>(&Add { amount: 3 }).unwrap());
-    assert_eq!(add.to_bytes(), &b"\0\x01\0\0\0\x09\0\0\0\x81\xa6amount\x03"[..]);
+    assert_eq!(add.to_bytes(), &b"\0\x01\0\0\x80\x09\0\0\0\x81\xa6amount\x03"[..]);
     let change = core::MembershipChange::new(core::Index(1), BTreeMap::new());
     assert_eq!(Command::Members(change.clone()).to_bytes(), change.to_command());
     let mut state = state_of::<Sum>(FaultModel::Crash);
@@ -506,31 +511,4 @@ fn the_encoding_is_pinned() {
         state.digest().to_string(),
         "0ca5eec176a3f72b90a3557463b946634bd271a960d1eee58cd65daf639fd306"
     );
-}
-
-/// A state whose encoding differs each time, as that of a `HashMap` does.
-#[derive(Clone, Default, Deserialize)]
-struct Unordered(#[expect(dead_code, reason = "it only consumes the encoding")] u64);
-
-impl Serialize for Unordered {
-    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        static CALLS: AtomicU64 = AtomicU64::new(0);
-        serializer.serialize_u64(CALLS.fetch_add(1, Ordering::Relaxed))
-    }
-}
-
-impl StateMachine for Unordered {
-    type Command = ();
-    type Query = ();
-    type Reply = ();
-
-    fn apply(&mut self, (): ()) {}
-
-    fn query(&self, (): ()) {}
-}
-
-#[test]
-#[should_panic(expected = "use `BTreeMap`")]
-fn under_bft_a_state_without_a_canonical_encoding_stops_the_node() {
-    state_of::<Unordered>(FaultModel::Byzantine).snapshot();
 }
