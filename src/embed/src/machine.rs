@@ -10,7 +10,7 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::encoding::{Checks, Encoded, decode, decode_call, encode, encode_reply};
+use crate::encoding::{Checks, decode, decode_call, encode, encode_reply};
 
 /// The size limit of an encoded command or query, in bytes.
 pub const MAX_COMMAND_BYTES: usize = 1 << 20;
@@ -131,16 +131,12 @@ pub(crate) enum NoReply {
     UnencodableReply,
 }
 
-/// Why a state whose encoding is not [canonical](Encoded::is_canonical) cannot be compared between nodes.
-pub(crate) const NOT_CANONICAL: &str =
-    "equal states are serialized in different orders: use the collections of the standard library";
-
 /// A [`StateMachine`] whose calls and replies are bytes.
 pub(crate) trait AnyMachine: Any + Send + Sync {
     fn apply_encoded(&mut self, command: &[u8], checks: Checks) -> Result<Bytes, NoReply>;
     fn query_encoded(&self, query: &[u8], checks: Checks) -> Result<Bytes, NoReply>;
-    /// Fails if the state does not read back.
-    fn encode_state(&self) -> Result<Encoded, String>;
+    /// Fails if the state does not read back, or if nodes could not compare it by its bytes.
+    fn encode_state(&self) -> Result<Bytes, String>;
     fn duplicate(&self) -> Box<dyn AnyMachine>;
 }
 
@@ -155,8 +151,14 @@ impl<M: StateMachine> AnyMachine for M {
         encode_reply(&reply, checks).map_err(|_| NoReply::UnencodableReply)
     }
 
-    fn encode_state(&self) -> Result<Encoded, String> {
-        encode(self).map_err(|why| format!("the state does not read back as it was written: {why}"))
+    fn encode_state(&self) -> Result<Bytes, String> {
+        match encode(self) {
+            Ok(state) if state.is_canonical => Ok(state.bytes),
+            Ok(_) => {
+                Err("equal states are serialized in different orders: use std's maps and sets".to_owned())
+            }
+            Err(why) => Err(format!("the state does not read back as it was written: {why}")),
+        }
     }
 
     fn duplicate(&self) -> Box<dyn AnyMachine> {

@@ -16,8 +16,7 @@ use serde::de::DeserializeOwned;
 use crate::encoding::{Checks, decode, encode_call};
 use crate::error::{CallError, Error};
 use crate::machine::{
-    AnyMachine, MAX_COMMAND_BYTES, MAX_REPLY_BYTES, NOT_CANONICAL, NoReply, StateMachine, Version,
-    versions_of,
+    AnyMachine, MAX_COMMAND_BYTES, MAX_REPLY_BYTES, NoReply, StateMachine, Version, versions_of,
 };
 
 /// How many bytes the large replies of one slot may have together. Under BFT, each replica holds all of them at once.
@@ -183,13 +182,11 @@ impl Replicated {
 
     /// Encodes the state for a snapshot.
     ///
-    /// Panics if the snapshot could not be restored. Under BFT, also panics if equal states have different encodings,
-    /// because the replicas could then agree on no checkpoint. The node stops with that reason, and keeps its log, so a
-    /// program with mended types recovers every command.
+    /// Panics if the state has no usable encoding. The node then stops with that reason, and keeps its log, so a program
+    /// with mended types recovers every command.
     fn image(&self) -> Image {
         let state = self.machine.encode_state().unwrap_or_else(|why| panic!("{why}"));
-        assert!(state.is_canonical || self.fault_model == FaultModel::Crash, "{NOT_CANONICAL}");
-        Image { version: self.active_version, state: state.bytes }
+        Image { version: self.active_version, state }
     }
 }
 

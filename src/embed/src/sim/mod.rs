@@ -139,7 +139,7 @@ impl<M: Simulated> SimulatedMachine for Encoded<M> {
 
 impl<M: StateMachine> Encode for Encoded<M> {
     fn encode(&self, buf: &mut BytesMut) {
-        self.0.encode_state().unwrap_or_else(|why| panic!("{why}")).bytes.encode(buf);
+        self.0.encode_state().unwrap_or_else(|why| panic!("{why}")).encode(buf);
     }
 }
 
@@ -155,6 +155,6 @@ impl<M: StateMachine> Decode for Encoded<M> {
 /// Shows the encoding, because the state need not implement `Debug`.
 impl<M: StateMachine> fmt::Debug for Encoded<M> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.encode_state().map(|state| state.bytes).fmt(f)
+        self.0.encode_state().fmt(f)
     }
 }

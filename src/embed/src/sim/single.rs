@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 
 use super::{Rng, Simulated};
 use crate::encoding::{Checks, decode, decode_call, encode, encode_call};
-use crate::machine::{AnyMachine as _, NOT_CANONICAL};
+use crate::machine::AnyMachine as _;
 
 /// How many commands a copy gets. It encodes its state after each, which takes quadratic time if the state grows.
 const COMMANDS: usize = 200;
@@ -90,9 +90,7 @@ impl History {
 }
 
 fn encode_state<M: Simulated>(machine: &M, when: &str) -> Result<Bytes, Violation> {
-    let violation = |why: &str| Violation::new("serialization", format!("{when} {why}"));
-    let state = machine.encode_state().map_err(|why| violation(&why))?;
-    if state.is_canonical { Ok(state.bytes) } else { Err(violation(NOT_CANONICAL)) }
+    machine.encode_state().map_err(|why| Violation::new("serialization", format!("{when} {why}")))
 }
 
 fn unreadable(what: &str, why: &str) -> Violation {

@@ -251,9 +251,7 @@ impl StateMachine for Unordered {
 }
 
 #[test]
-#[should_panic(expected = "equal states are serialized in different orders")]
-fn only_under_bft_a_state_without_a_canonical_encoding_stops_the_node() {
-    let snapshot = |fault_model| state_of::<Unordered>(fault_model).snapshot();
-    assert!(std::panic::catch_unwind(|| snapshot(FaultModel::Crash).pieces()).is_ok());
-    snapshot(FaultModel::Byzantine);
+fn a_state_without_a_canonical_encoding_is_refused() {
+    let error = Replicated::new::<Unordered>(1).unwrap_err();
+    assert!(error.to_string().contains("equal states are serialized in different orders"), "{error}");
 }
