@@ -253,7 +253,7 @@ class Store:
         # The API server compacts.
         config = re.sub(r"(?m)^keep_(revisions|minutes) .*\n", "", box.read("cluster.toml"))
         config += f"\n[{protocol}]\n{settings}"
-        box.write("cluster.toml", config + '\n[client_tls]\nmode = "certificate"\n')
+        box.write("cluster.toml", config)
         for id in self.nodes:
             self.start_node(id, "--create")
         self.wait()

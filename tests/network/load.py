@@ -35,11 +35,12 @@ def decode(text):
 class Load:
     """Clients in threads, until `stop`."""
 
-    def __init__(self, host, addresses, authority, history, protocol):
+    def __init__(self, host, addresses, authority, certificate, history, protocol):
         self.host = host
         self.addresses = addresses
         # Also checks that the node has a certificate for its address.
         self.tls = ssl.create_default_context(cafile=authority)
+        self.tls.load_cert_chain(certificate)
         self.began = time.monotonic()
         self.lock = threading.Lock()
         self.writes = []

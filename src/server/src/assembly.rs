@@ -45,6 +45,7 @@ use crate::listener::middleware::Offers;
 use crate::listener::{Port, ServerParts, serve_ports};
 use crate::node::Node;
 use crate::node::corruption_check::check_for_corruption;
+use crate::node::revocations::share_revocations;
 use crate::service::SharedService;
 use crate::upstream::gateway::GatewayUpstream;
 use crate::upstream::gateway::forwarder::{GatewayConfig, follow_members};
@@ -135,7 +136,10 @@ pub fn serve(
     let service =
         SharedService::start(upstream, queues, handle.api_settings(), Arc::clone(handle.activity()));
     let replica = Arc::new(NodeChecks::new(handle.clone(), Arc::clone(&service)));
-    let tasks = JoinSet::from_iter([check_for_corruption(handle.clone())]);
+    let mut tasks = JoinSet::from_iter([check_for_corruption(handle.clone())]);
+    if handle.etcd_mode().is_none() {
+        tasks.spawn(share_revocations(handle.clone()));
+    }
     let stop = watch::Sender::new(false);
     let routes = with_clients(node.replica.peer_routes(), &service, &stop)
         .add_service(ControlServiceServer::new(Control { node: handle }));

@@ -94,6 +94,8 @@ pub struct NodeStatus {
     pub revoked: Vec<String>,
     /// The Unix time of the latest entry in the node's revocation lists, and the number of entries.
     pub revoked_in_lists: (i64, usize),
+    /// Whether the node also refuses the certificates that its peers have revoked.
+    pub shares_revocations: bool,
     /// The alarms in the node's store.
     pub alarms: Vec<AlarmReport>,
     /// Whether clients must log in.

@@ -72,8 +72,8 @@ async fn health_and_version_are_served_over_http_and_grpc() {
         "consensusctl": env!("CARGO_PKG_VERSION")});
     assert_eq!((status, version), (200, expected));
     let (status, text) = http(&served.address, "GET /v2/keys", "").await;
-    let expected = "this port serves etcd's API over gRPC and as JSON over HTTP, for example POST /v3/kv/range; there \
-                    is also GET /health, /livez, /readyz, /version and /metrics\n";
+    let expected = "this port serves etcd's API over gRPC and, unless that is switched off, as JSON over HTTP, for \
+                    example POST /v3/kv/range; there is also GET /health, /livez, /readyz, /version and /metrics\n";
     assert_eq!((status, &*text), (404, expected));
     let (status, metrics) = http(&served.address, "GET /metrics", "").await;
     assert_eq!(status, 200);

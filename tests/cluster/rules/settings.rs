@@ -67,7 +67,7 @@ const FLAG: usize = 3;
 
 /// Substrings of the flags that set a node's identity, addresses, trust and membership. These flags set no limit on
 /// the replicated data, so they need no low and high values.
-const IDENTITY_FLAGS: [&str; 16] = [
+const IDENTITY_FLAGS: [&str; 19] = [
     "name",
     "data-dir",
     "-urls",
@@ -77,6 +77,9 @@ const IDENTITY_FLAGS: [&str; 16] = [
     "learners",
     "tls",
     "cipher",
+    "auth-token",
+    "bcrypt",
+    "grpc-gateway",
     "-file",
     "cert",
     "-san-",

@@ -5,4 +5,5 @@ mod certificates;
 mod identity;
 mod keys;
 mod memory;
+mod protections;
 mod users;

@@ -6,14 +6,16 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use consensusctl_cluster::config::{
-    ClusterConfig, Draft, Endpoints, is_valid_name, new_cluster_id, rewrite, with_cluster_id,
+    ClusterConfig, Draft, Endpoints, MemberConfig, is_valid_name, new_cluster_id, rewrite, with_cluster_id,
     write_checkpoint,
 };
 use consensusctl_cluster::{
-    CA_KEY, CertificateTerms, KEYS, certify, host_folder, link_host_folders, refuse_foreign_ca,
+    CA_KEY, CertificateTerms, KEYS, certify, certify_client, host_folder, link_host_folders,
+    refuse_foreign_ca,
 };
 use consensusctl_core::text::counted;
 use consensusctl_core::{NodeId, SuggestedCommand};
+use consensusctl_net::tls::ClientPolicy;
 use consensusctl_node::wall_time;
 use consensusctl_server::registry;
 use serde_json::json;
@@ -21,6 +23,12 @@ use serde_json::json;
 use crate::security::keys::{Addresses, KeyPairs, placeholder_addresses};
 use crate::shell::{files, parse};
 use crate::{CliContext, CliError, CliResult};
+
+/// The section that shuts out clients without a certificate.
+const REQUIRE_CERTIFICATES: &str = "\n[client_tls]\nmode = \"certificate\"\n";
+
+/// The name of the client that gets the first certificate.
+const FIRST_CLIENT: &str = "app";
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -31,7 +39,8 @@ Examples:
   consensusctl cluster new cluster.toml --replace-id                to start over with a new id
 
 The id distinguishes this cluster from all others, even from one with the same members: nodes refuse data, links and \
-signatures with a different id. Every host needs the same file, and the files keys/node-N.* of its own node, with which the nodes authenticate each other; the folder hosts/node-N has links to them. For a cluster on a \
+signatures with a different id. Every host needs the same file, and the files keys/node-N.* of its own node, with which the nodes authenticate each other; the folder hosts/node-N has links to them. If other hosts can reach the members, \
+clients need a certificate: keys/client-app.pem is the first, and `keys certify --client NAME` issues more. For a cluster on a \
 single machine, use `cluster up` instead.")]
 pub(crate) struct NewArgs {
     /// The configuration file to write, or to add an id to
@@ -142,8 +151,16 @@ fn identify(context: &CliContext<'_>, args: &NewArgs) -> CliResult<Written> {
         }
     };
     let id = new_cluster_id();
-    rewrite(path, |text| with_cluster_id(text, path, id, wall_time().0))?;
-    let mut config = draft.into_new();
+    let config = draft.into_new();
+    rewrite(path, |text| {
+        let mut text = with_cluster_id(text, path, id, wall_time().0)?;
+        // A cluster that gets another id keeps its clients.
+        if replaced.is_none() && is_open_to_strangers(&config) && !sets_client_tls(&text) {
+            text.push_str(REQUIRE_CERTIFICATES);
+        }
+        Ok(text)
+    })?;
+    let mut config = ClusterConfig::load(path)?;
     if !config.bootstrap_members.is_empty() || !config.first_keys.is_empty() || config.checkpoint.is_some() {
         config.start_over();
         config.update_file(path)?;
@@ -208,7 +225,7 @@ fn create(context: &CliContext<'_>, args: &NewArgs) -> CliResult<Written> {
             .and_then(std::io::read_to_string)
             .map_err(|error| CliError::cannot("read", file, error))?;
         match text.parse::<toml::Table>() {
-            Ok(table) if table.keys().eq(["pki"]) => Ok(format!("\n{text}")),
+            Ok(table) if table.keys().eq(["pki"]) => Ok(format!("\n{}", text.trim_start_matches('\u{feff}'))),
             Ok(_) => Err(CliError::usage(format!(
                 "{} must have a section [pki], and nothing else",
                 file.display()
@@ -216,13 +233,17 @@ fn create(context: &CliContext<'_>, args: &NewArgs) -> CliResult<Written> {
             Err(error) => Err(CliError::usage(format!("{}: {error}", file.display()))),
         }
     };
-    let pki = args.pki.as_ref().map(read).transpose()?.unwrap_or_default();
-    let config = Draft::parse(
-        &format!("{head}\n{}\n{pki}", args.with_endpoints(unsigned(&members))),
+    let mut security = args.pki.as_ref().map(read).transpose()?.unwrap_or_default();
+    let mut config = Draft::parse(
+        &format!("{head}\n{}\n{security}", args.with_endpoints(unsigned(&members))),
         path,
         Some(entry),
     )?
     .into_new();
+    if is_open_to_strangers(&config) {
+        security.push_str(REQUIRE_CERTIFICATES);
+        config.client_tls = ClientPolicy::Certificate;
+    }
     check_directory(path)?;
     let dir = path.parent().unwrap_or(Path::new(""));
     if config.pki.is_none() {
@@ -240,7 +261,7 @@ fn create(context: &CliContext<'_>, args: &NewArgs) -> CliResult<Written> {
         .open(path)
         .map_err(|error| CliError::cannot("write", path, error))?;
     let written =
-        file.write_all(format!("{head}\n{sections}\n{pki}").as_bytes()).and_then(|()| file.sync_all());
+        file.write_all(format!("{head}\n{sections}\n{security}").as_bytes()).and_then(|()| file.sync_all());
     written.map_err(|error| CliError::cannot("write", path, error))?;
     let files = certified(&config, path)?;
     let next = if known { "" } else { "fill in the addresses, run `keys certify`, then " };
@@ -248,6 +269,16 @@ fn create(context: &CliContext<'_>, args: &NewArgs) -> CliResult<Written> {
     let message =
         format!("wrote {shown}, a {} cluster of {nodes} with the id {id:016x}: {next}{files}", entry.name);
     Ok(Written { id, protocol: entry.name, members: count, message })
+}
+
+/// Whether a client on another host could use the store without a certificate.
+fn is_open_to_strangers(config: &ClusterConfig) -> bool {
+    config.client_tls != ClientPolicy::Certificate && !config.members.iter().all(MemberConfig::is_local)
+}
+
+/// Whether the text of a valid configuration has a section `[client_tls]`.
+fn sets_client_tls(text: &str) -> bool {
+    toml::de::DeTable::parse(text).is_ok_and(|settings| settings.get_ref().contains_key("client_tls"))
 }
 
 /// Fails if the directory of the configuration file `path` already contains a cluster's CA key.
@@ -273,5 +304,16 @@ fn certified(config: &ClusterConfig, path: &Path) -> CliResult<String> {
     let dir = path.parent().unwrap_or(Path::new(""));
     certify(config, dir, &CertificateTerms::default())?;
     link_host_folders(config, path)?;
-    Ok(format!("copy each folder {} to the host of node N with `scp -r`", host_folder(path, "N").display()))
+    let copy =
+        format!("copy each folder {} to the host of node N with `scp -r`", host_folder(path, "N").display());
+    Ok(match (config.client_tls, &config.pki) {
+        (ClientPolicy::Certificate, None) => {
+            let file = certify_client(dir, FIRST_CLIENT, &CertificateTerms::default())?;
+            format!("{copy}; clients need a certificate, such as {}", file.display())
+        }
+        (ClientPolicy::Certificate, Some(_)) => {
+            format!("{copy}; clients need a certificate that [pki.clients] lists")
+        }
+        _ => copy,
+    })
 }

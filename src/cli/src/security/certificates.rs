@@ -153,7 +153,14 @@ pub(crate) async fn revoke(context: &mut CliContext<'_>, name: &str) -> CliResul
     let dir = dir_of(&file);
     let count = cluster::revoke_client(dir, name)?;
     cluster::certify(&config, dir, &CertificateTerms::unchanged(&config, dir))?;
-    all_handed_out(&hand_out_certificates(&config, dir).await?, &config, dir)?;
+    let failed = hand_out_certificates(&config, dir).await?;
+    // Like a write, a revocation holds once a quorum has it.
+    if failed.len() as u64 > config.entry().max_faults(config.members.len() as u64) {
+        all_handed_out(&failed, &config, dir)?;
+    }
+    for (id, why) in &failed {
+        context.out.note(&format!("node {id} will learn of the revocation from its peers: {why}"));
+    }
     let text = format!("revoked {} of {name}", counted(count as u64, "certificate", "certificates"));
     context.out.note(&format!(
         "if {name} is a gateway, also give its clients the new {}",

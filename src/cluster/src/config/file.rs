@@ -219,7 +219,7 @@ pub(super) fn parse(
     config.bootstrap_members = listed(&file.bootstrap_member, &mut KeyReader::new(entry))?;
     config.first_keys = KeyReader::new(entry).first_keys(&file.first_keys)?;
     config.checkpoint = file.checkpoint.as_ref().map(FileCheckpoint::parse).transpose()?;
-    config.client_tls = client_policy(&file.client_tls, &config.members)?;
+    config.client_tls = client_policy(&file, &config.members)?;
     if let Some(pki) = &file.pki {
         let invalid = |why| ParseError { at: None, message: format!("[pki]: {why}"), hint: None };
         pki.check(config.members.iter().map(|member| member.id)).map_err(invalid)?;
@@ -274,11 +274,27 @@ fn at_least(name: &str, setting: Option<Spanned<u64>>, minimum: u64) -> Result<O
     }
 }
 
+/// Determines which clients the nodes accept. A list of clients in `[pki.clients]` shuts all others out, whatever the mode.
+fn client_policy(file: &ConfigFile, members: &[MemberConfig]) -> Result<ClientPolicy, ParseError> {
+    let lists_clients = file.pki.as_ref().is_some_and(|pki| pki.lists_clients());
+    if lists_clients && file.client_tls.insecure {
+        return Err(ParseError {
+            at: None,
+            message:
+                "[pki.clients] admits only clients with a certificate, but [client_tls] has `insecure = true`"
+                    .to_owned(),
+            hint: Some("remove one of the two".to_owned()),
+        });
+    }
+    let mode = client_mode(&file.client_tls, members)?;
+    Ok(if lists_clients { ClientPolicy::Certificate } else { mode })
+}
+
 /// Determines the TLS policy for clients from the `[client_tls]` section.
 ///
 /// If any member has a non-local address, TLS can be optional only with `insecure = true`, because others on the
 /// network could read what clients send.
-fn client_policy(section: &FileClientTls, members: &[MemberConfig]) -> Result<ClientPolicy, ParseError> {
+fn client_mode(section: &FileClientTls, members: &[MemberConfig]) -> Result<ClientPolicy, ParseError> {
     let exposed = members.iter().find(|member| !member.is_local());
     let Some(mode) = &section.mode else {
         let needed = exposed.is_some() && !section.insecure;

@@ -17,6 +17,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use consensusctl_core::{Digest, Scheme, SecretKey, SuggestedCommand, unhex};
+use consensusctl_net::tls::plain_pem;
 use zeroize::Zeroizing;
 
 /// The start of the line with the key.
@@ -117,7 +118,7 @@ fn open(path: &Path) -> Result<(File, Metadata), KeyFileError> {
 fn read_short(path: &Path, file: File) -> Result<Zeroizing<String>, KeyFileError> {
     let mut text = Zeroizing::new(String::new());
     let read = file.take(MAX_BYTES).read_to_string(&mut text);
-    read.map(|_| text).map_err(|error| KeyFileError::io(path, "cannot be read", &error))
+    read.map(|_| plain_pem(&text)).map_err(|error| KeyFileError::io(path, "cannot be read", &error))
 }
 
 fn parse(text: &str) -> Result<SecretKey, String> {
@@ -165,6 +166,25 @@ mod tests {
             let error = read(&path).unwrap_err();
             assert!(error.to_string().contains(&format!("its mode is {mode:o}")), "{error}");
             assert_eq!(error.hint.unwrap(), format!("run: chmod 600 {}", path.display()));
+        }
+    }
+
+    #[test]
+    fn a_file_that_an_editor_has_saved_again_has_the_same_contents() {
+        let temp = tempfile::tempdir().unwrap();
+        let path = temp.path().join("node-1.key");
+        create(&path, "node 1").unwrap();
+        let ca = consensusctl_net::tls::CertificateAuthority::generate().unwrap();
+        let pem = format!("revoked 4f\n{}", ca.issue_to_operator().unwrap());
+        for original in [fs::read_to_string(&path).unwrap(), pem] {
+            for saved in [
+                format!("\u{feff}{}", original.replace('\n', "\r\n")),
+                original.replace("-----BEGIN", "\u{feff}-----BEGIN"),
+                original.trim_end().replace('\n', " \n  "),
+            ] {
+                fs::write(&path, &saved).unwrap();
+                assert_eq!(*read_private(&path).unwrap(), original, "{saved:?}");
+            }
         }
     }
 

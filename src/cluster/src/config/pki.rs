@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use consensusctl_core::NodeId;
-use consensusctl_net::tls::{ClientFiles, CredentialFiles, CrlFile, ID, Subjects, TrustPolicy};
+use consensusctl_net::tls::{ClientFiles, CredentialFiles, CrlFile, ID, Subjects, TrustPolicy, plain_pem};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
@@ -202,6 +202,11 @@ impl Pki {
         Ok(())
     }
 
+    /// Whether the section says which clients may connect.
+    pub(super) fn lists_clients(&self) -> bool {
+        self.clients.is_some()
+    }
+
     /// The CA with which clients check nodes.
     pub(crate) fn server_ca(&self) -> &Path {
         self.server.as_ref().map_or(&self.members.ca, |server| &server.ca)
@@ -239,7 +244,7 @@ fn read_crl(path: &Path) -> Result<CrlFile> {
 /// format.
 pub fn read_public(path: &Path) -> Result<String> {
     match std::fs::read_to_string(path) {
-        Ok(text) if text.contains("-----END") => Ok(text),
+        Ok(text) if text.contains("-----END") => Ok(plain_pem(&text).to_string()),
         Err(error) if error.kind() != std::io::ErrorKind::InvalidData => {
             Err(Error::at("cannot read", path, &error))
         }

@@ -274,3 +274,18 @@ fn inconsistent_keys_are_refused_with_line_and_reason() {
     assert_eq!(raft, "cluster.toml:4: raft does not use keys: remove them");
     assert_eq!(refused(&client(1001, 1)), "cluster.toml:3: raft does not use keys: remove them");
 }
+
+#[test]
+fn a_list_of_clients_shuts_out_all_others() {
+    let pki = "[pki.members]\nca = 'c'\nsubject = 'n{id}'\ncert = 'c'\nkey = 'k'\n\
+               [pki.operators]\nca = 'c'\nsubjects = ['admin']\ncert = 'c'\nkey = 'k'\n";
+    let clients = "[pki.clients]\nca = 'c'\nsubjects = ['app']\n";
+    assert_eq!(parse(pki).unwrap().client_tls, ClientPolicy::Optional);
+    let modes = ClientPolicy::ALL.map(|mode| format!("[client_tls]\nmode = '{}'", mode.name()));
+    for section in modes.iter().map(String::as_str).chain([""]) {
+        let config = parse(&[pki, clients, section].concat()).unwrap();
+        assert_eq!(config.client_tls, ClientPolicy::Certificate, "{section}");
+    }
+    let error = parse(&[pki, clients, "[client_tls]\ninsecure = true"].concat()).unwrap_err();
+    assert!(error.message.contains("only clients with a certificate"), "{error}");
+}

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use consensusctl_core::NodeId;
 use consensusctl_core::transport::{SUBJECT_DOMAIN, Subject};
 use consensusctl_net::tls::{
-    AllowedNames, CertificateAuthority, ClientPolicy, Credentials, ID, MemberProof, TlsLimits,
+    AllowedNames, CertificateAuthority, ClientPolicy, Credentials, ID, MemberProof, TlsLimits, TlsVersions,
 };
 use toml::{Table, toml};
 
@@ -71,12 +71,8 @@ impl EtcdFlags {
         let peer_files = self.files("peer-", has_tls(&urls.peers))?;
         let serves_tls = has_tls(&urls.clients) || has_tls(&urls.metrics);
         let server_files = self.files("", serves_tls)?;
-        let checks_peers = self.demands_certificate("peer-", has_tls(&urls.peers))?;
-        let checks_clients = self.demands_certificate("", serves_tls)?;
-        if checks_clients {
-            let open = urls.clients.iter().filter(|url| !url.uses_tls && !url.is_local());
-            self.warnings.extend(open.map(|url| format!("clients at {url} need no certificate")));
-        }
+        let checks_peers = self.demands_certificate("peer-", has_tls(&urls.peers), &urls.peers)?;
+        let checks_clients = self.demands_certificate("", serves_tls, &urls.clients)?;
 
         let Files { cert, key, ca } = peer_files.unwrap_or_else(Files::generated);
         let members = toml! {
@@ -154,29 +150,40 @@ impl EtcdFlags {
         Ok(Some(Files { cert, key, ca }))
     }
 
-    /// Whether the flags that begin with `prefix` make callers show a certificate. Warns of such flags without an effect.
-    fn demands_certificate(&mut self, prefix: &str, has_tls_url: bool) -> Result<bool> {
-        let has_ca = !self.text(&format!("{prefix}trusted-ca-file")).is_empty();
-        let has_own_certificate = !self.text(&format!("{prefix}cert-file")).is_empty();
-        let names: &[_] = match prefix {
-            "" => &["client-cert-allowed-hostname"],
-            _ => &["peer-cert-allowed-cn", "peer-cert-allowed-hostname"],
+    /// Whether the flags that begin with `prefix` make the callers at `urls` show a certificate.
+    ///
+    /// Fails if a flag asks for that, but callers would get in without one. Only a URL without TLS that is local to this
+    /// machine may stay open next to the others.
+    fn demands_certificate(&self, prefix: &str, has_tls_url: bool, urls: &[Url]) -> Result<bool> {
+        let checks: &[_] = match prefix {
+            "" => &["client-cert-auth", "client-cert-allowed-hostname", "client-crl-file", "trusted-ca-file"],
+            _ => &[
+                "peer-client-cert-auth",
+                "peer-cert-allowed-cn",
+                "peer-cert-allowed-hostname",
+                "peer-crl-file",
+                "peer-trusted-ca-file",
+            ],
         };
-        let auth = format!("{prefix}client-cert-auth");
-        let wishes = names.iter().copied().filter(|name| !self.text(name).is_empty());
-        let wish = wishes.chain(self.is_set(&auth).then_some(&*auth)).next();
-        match (has_tls_url && has_own_certificate, has_ca, wish) {
-            (true, false, Some(flag)) => {
-                Err(Error::usage(format!("--{flag} needs --{prefix}trusted-ca-file")))
-            }
-            (true, ..) => Ok(has_ca),
-            (false, ..) => {
-                let unused = wish.map(str::to_owned).or(has_ca.then(|| format!("{prefix}trusted-ca-file")));
-                let needs = format!("a URL with TLS and --{prefix}cert-file");
-                self.warnings.extend(unused.map(|flag| format!("--{flag} has no effect without {needs}")));
-                Ok(false)
+        let is_given = |name: &str| !["", "false"].contains(&self.text(name));
+        let Some(flag) = checks.iter().find(|name| is_given(name)) else { return Ok(false) };
+        let refusal = |problem: String, remedy: String| {
+            let hint = format!("{remedy}; or remove --{flag} to admit callers without a certificate");
+            Err(Error::usage(format!("--{flag} {problem}")).hint(hint))
+        };
+        if !has_tls_url {
+            return refusal("needs a URL with TLS".to_owned(), "listen at an https URL".to_owned());
+        }
+        for needed in [format!("{prefix}cert-file"), format!("{prefix}trusted-ca-file")] {
+            if !is_given(&needed) {
+                return refusal(format!("needs --{needed}"), "name that file".to_owned());
             }
         }
+        if let Some(open) = urls.iter().find(|url| !url.uses_tls && !url.is_local()) {
+            let remedy = "change that URL to https, or to a loopback address";
+            return refusal(format!("does not protect {open}"), remedy.to_owned());
+        }
+        Ok(true)
     }
 
     fn peer_names(&self) -> Result<AllowedNames> {
@@ -195,14 +202,20 @@ impl EtcdFlags {
         if let Some(unknown) = cipher_suites.iter().find(|suite| !suite.starts_with("TLS_")) {
             return Err(self.invalid("cipher-suites", format!("{unknown} is not a cipher suite")));
         }
-        let invalid = |why| Err(self.invalid("tls-min-version", why));
-        match self.text("tls-min-version") {
-            "TLS1.2" => Ok(TlsLimits { requires_tls13: false, cipher_suites }),
-            "TLS1.3" if !cipher_suites.is_empty() => invalid("--cipher-suites is only for TLS 1.2"),
-            "TLS1.3" if self.text("tls-max-version") == "TLS1.2" => invalid("it is above --tls-max-version"),
-            "TLS1.3" => Ok(TlsLimits { requires_tls13: true, cipher_suites }),
-            _ => invalid("use TLS1.2 or TLS1.3"),
+        let versions = match (self.text("tls-min-version"), self.text("tls-max-version")) {
+            ("TLS1.2", "TLS1.3") => TlsVersions::Both,
+            ("TLS1.2", "TLS1.2") => TlsVersions::Tls12,
+            ("TLS1.3", "TLS1.3") => TlsVersions::Tls13,
+            ("TLS1.3", "TLS1.2") => {
+                return Err(self.invalid("tls-min-version", "it is above --tls-max-version"));
+            }
+            ("TLS1.2" | "TLS1.3", _) => return Err(self.invalid("tls-max-version", "use TLS1.2 or TLS1.3")),
+            _ => return Err(self.invalid("tls-min-version", "use TLS1.2 or TLS1.3")),
+        };
+        if versions == TlsVersions::Tls13 && !cipher_suites.is_empty() {
+            return Err(self.invalid("tls-min-version", "--cipher-suites is only for TLS 1.2"));
         }
+        Ok(TlsLimits { versions, cipher_suites })
     }
 
     /// The absolute path in a flag, or an empty text.

@@ -1,4 +1,6 @@
 //! Reads `--config-file`, whose keys are mostly the names of the flags.
+//!
+//! etcd skips whatever it does not know. This reader skips a key only if that cannot change what the node does.
 
 use std::path::Path;
 
@@ -13,57 +15,98 @@ impl EtcdFlags {
     pub(super) fn from_file(path: &Path) -> Result<Self> {
         let invalid = |why: &dyn std::fmt::Display| Error::usage(format!("{}: {why}", path.display()));
         let text = std::fs::read_to_string(path).map_err(|error| invalid(&error))?;
-        let documents = YamlLoader::load_from_str(&text).map_err(|error| invalid(&error))?;
+        let documents = YamlLoader::load_from_str(text.trim_start_matches('\u{feff}'))
+            .map_err(|error| invalid(&error))?;
+        let mut documents =
+            documents.iter().filter(|document| !document.is_null() && !document.is_badvalue());
         let mut flags = Self::default();
-        let read = documents.first().map_or(Ok(()), |document| flags.read_section(document, &str::to_owned));
-        read.map(|()| flags).map_err(|error| invalid(&error.message))
+        if let Some(document) = documents.next() {
+            flags.read_document(document).map_err(|error| invalid(&error.message))?;
+        }
+        if documents.next().is_some() {
+            return Err(invalid(&"it has several documents; remove the `---` between them"));
+        }
+        Ok(flags)
     }
 
-    /// Reads the settings of a mapping. `flag_of` turns a key into the name of its flag.
-    fn read_section(&mut self, section: &Yaml, flag_of: &dyn Fn(&str) -> String) -> Result<()> {
-        let settings = match section {
-            Yaml::Null => return Ok(()),
-            Yaml::Hash(settings) => settings,
-            _ => return Err(Error::usage("expected settings, as in `name: value`")),
-        };
-        for (key, value) in settings {
-            let key = key.as_str().ok_or_else(|| Error::usage("the name of a setting is not a text"))?;
-            match key {
-                "client-transport-security" => self.read_section(value, &client_flag)?,
-                "peer-transport-security" => self.read_section(value, &peer_flag)?,
-                _ => self.read_setting(flag_of(key).trim_start_matches("experimental-"), value)?,
+    fn read_document(&mut self, document: &Yaml) -> Result<()> {
+        let mut unknown = Vec::new();
+        for (key, value) in settings_in(document)? {
+            let name = key.trim_start_matches("experimental-");
+            match name {
+                "client-transport-security" => self.read_security(&key, value, client_flag)?,
+                "peer-transport-security" => self.read_security(&key, value, peer_flag)?,
+                "socket-options" => self.warnings.push("`socket-options` has no effect here".to_owned()),
+                _ if default_of(name).is_some() => self.read_setting(name, value)?,
+                _ if value.is_hash() => {
+                    return Err(Error::usage(format!("`{key}` is not a section of etcd")));
+                }
+                // A key of a section that has lost its indentation.
+                _ if name.starts_with("allowed-") => {
+                    return Err(Error::usage(format!("`{key}` belongs into a section *-transport-security")));
+                }
+                _ => unknown.push(key),
+            }
+        }
+        for key in unknown {
+            self.skip_unknown(key.trim_start_matches("experimental-"), &format!("`{key}`"))?;
+        }
+        Ok(())
+    }
+
+    /// Reads the section `title`, which has settings for TLS. `flag_of` turns a key into the name of its flag.
+    fn read_security(&mut self, title: &str, section: &Yaml, flag_of: fn(&str) -> String) -> Result<()> {
+        for (key, value) in settings_in(section)? {
+            let name = flag_of(&key);
+            if default_of(&name).is_some() {
+                self.read_setting(&name, value)?;
+            } else if text_of(value).is_none_or(|text| !text.is_empty()) {
+                return Err(Error::usage(if name == "client-cert-allowed-cn" {
+                    "`allowed-cn` for clients is not supported; use `allowed-hostname`".to_owned()
+                } else {
+                    format!("`{key}` is not a setting of `{title}`")
+                }));
             }
         }
         Ok(())
     }
 
     fn read_setting(&mut self, name: &str, value: &Yaml) -> Result<()> {
-        let text = match (default_of(name), value) {
-            (_, Yaml::Null) => return Ok(()),
-            // etcd ignores an unknown key.
-            (None, _) if name != "client-cert-allowed-cn" => {
-                self.warnings.push(format!("`{name}` in the configuration file is not a setting of etcd"));
-                return Ok(());
-            }
-            (None, _) => {
-                return Err(Error::usage(
-                    "`allowed-cn` for clients is not supported; use `allowed-hostname`",
-                ));
-            }
+        let text = match value {
             // The file has durations in nanoseconds.
-            (_, Yaml::Integer(nanoseconds)) if name == "watch-progress-notify-interval" => {
+            Yaml::Integer(nanoseconds) if name == "watch-progress-notify-interval" => {
                 format!("{nanoseconds}ns")
             }
             // etcd reads YAML 1.1, in which these words are booleans.
-            (Some(default), Yaml::String(word)) if is_switch(default) => match &*word.to_ascii_lowercase() {
-                "yes" | "on" => "true".to_owned(),
-                "no" | "off" => "false".to_owned(),
-                _ => word.clone(),
-            },
+            Yaml::String(word) if default_of(name).is_some_and(is_switch) => {
+                match &*word.to_ascii_lowercase() {
+                    "y" | "yes" | "on" => "true".to_owned(),
+                    "n" | "no" | "off" => "false".to_owned(),
+                    _ => word.clone(),
+                }
+            }
             _ => text_of(value).ok_or_else(|| Error::usage(format!("`{name}` must be a value or a list")))?,
         };
-        self.set(name, &text)
+        let earlier = self.has(name).then(|| self.text(name).to_owned());
+        self.set(name, &text)?;
+        if earlier.is_some_and(|earlier| earlier != self.text(name)) {
+            return Err(Error::usage(format!("`{name}` is set twice, with different values")));
+        }
+        Ok(())
     }
+}
+
+/// The keys of a mapping that have a value. As in etcd, their case does not matter.
+fn settings_in(section: &Yaml) -> Result<Vec<(String, &Yaml)>> {
+    let Yaml::Hash(settings) = section else {
+        return Err(Error::usage("expected settings, as in `name: value`"));
+    };
+    let mut found = Vec::new();
+    for (key, value) in settings.iter().filter(|(_, value)| !value.is_null()) {
+        let key = key.as_str().ok_or_else(|| Error::usage("the name of a setting is not a text"))?;
+        found.push((key.to_ascii_lowercase(), value));
+    }
+    Ok(found)
 }
 
 /// The flag for a key in the section `client-transport-security`.

@@ -48,6 +48,7 @@ const HONOURED_FLAGS: &[(&str, &str, &str)] = &[
         "Peers may call from addresses that their certificates lack",
     ),
     ("tls-min-version", "TLS1.2", "Or `TLS1.3`"),
+    ("tls-max-version", "TLS1.3", "Or `TLS1.2`, for the client URLs"),
     ("cipher-suites", "", "The cipher suites for TLS 1.2"),
     ("quota-backend-bytes", "0", "The quota; 0: an eighth of the memory, -1: none"),
     ("auto-compaction-mode", "periodic", "Or `revision`"),
@@ -57,7 +58,10 @@ const HONOURED_FLAGS: &[(&str, &str, &str)] = &[
     ("max-txn-ops", "", "The most operations in a transaction"),
     ("max-request-bytes", "", "The largest write"),
     ("watch-progress-notify-interval", "", "How often quiet watches get the revision"),
+    ("auth-token", "simple", "Or `jwt,...`, whose `ttl` is the lifetime of tokens"),
     ("auth-token-ttl", "", "The lifetime of tokens, in seconds"),
+    ("bcrypt-cost", "10", "At most 10; passwords are hashed with Argon2id"),
+    ("enable-grpc-gateway", "true", "Serve the API as JSON over HTTP, too"),
     ("log-level", "info", "debug, info, warn, error, panic or fatal"),
     ("log-format", "console", "Or `json`"),
     ("restore", "", "Not in etcd: a backup or a snapshot, for the first start"),
@@ -66,15 +70,20 @@ const HONOURED_FLAGS: &[(&str, &str, &str)] = &[
     ("help", "false", "Print this help"),
 ];
 
+/// The flags that restrict access, separated by spaces. The node enforces each of them, or does not start.
+pub(super) const PROTECTIONS: &str = "trusted-ca-file client-cert-auth client-cert-allowed-hostname client-crl-file \
+    peer-trusted-ca-file peer-client-cert-auth peer-cert-allowed-cn peer-cert-allowed-hostname peer-crl-file \
+    tls-min-version tls-max-version cipher-suites auth-token auth-token-ttl bcrypt-cost enable-grpc-gateway";
+
 /// The etcd flags with a value that are accepted but ignored, separated by spaces. A trailing `*` matches any suffix.
-const IGNORED_FLAGS: &str = "auth-token backend-* bcrypt-cost bootstrap-defrag-threshold-megabytes \
+pub(super) const IGNORED_FLAGS: &str = "backend-* bootstrap-defrag-threshold-megabytes \
     compact-hash-check-time compaction-* corrupt-check-time cors discovery-* distributed-tracing-* \
     downgrade-check-time enable-v2v3 feature-gates grpc-keepalive-* log-output log-outputs log-package-levels \
     log-rotation-config-json logger max-concurrent-streams max-snapshots max-wals metrics proxy-* \
     raft-read-timeout raft-write-timeout self-signed-cert-validity snapshot-catch* snapshot-count \
-    tls-max-version v2-deprecation wait-cluster-ready-timeout warning-* client-cert-file client-key-file";
-const IGNORED_SWITCHES: &str = "compact-hash-check-enabled debug discovery-insecure-* enable-distributed-tracing \
-    enable-grpc-gateway enable-lease-checkpoint* enable-log-rotation enable-pprof enable-v2 \
+    v2-deprecation wait-cluster-ready-timeout warning-* client-cert-file client-key-file";
+pub(super) const IGNORED_SWITCHES: &str = "compact-hash-check-enabled debug discovery-insecure-* enable-distributed-tracing \
+    enable-lease-checkpoint* enable-log-rotation enable-pprof enable-v2 \
     initial-corrupt-check initial-election-tick-advance memory-mlock pre-vote \
     socket-reuse-* stop-grpc-service-on-defrag txn-mode-write-with-shared-buffer \
     unsafe-no-fsync";
@@ -104,6 +113,12 @@ pub(super) fn default_of(name: &str) -> Option<&'static str> {
         .chain(REFUSED_FLAGS)
         .chain(&[(IGNORED_SWITCHES, "false", ""), (IGNORED_FLAGS, "", "")]);
     all.find(|(names, ..)| lists(names, name)).map(|(_, default, _)| *default)
+}
+
+/// Whether `name` differs from `known` only in case, in punctuation, and in one letter.
+pub(super) fn is_misspelling(name: &str, known: &str) -> bool {
+    let letters = |text: &str| text.to_lowercase().replace(|c: char| !c.is_ascii_alphanumeric(), "");
+    strsim::osa_distance(&letters(name), &letters(known)) <= 1
 }
 
 /// Whether a flag with this default is a switch.
@@ -139,26 +154,60 @@ impl EtcdFlags {
             let value = value.or(is_switch.then_some("true")).or_else(|| args.next().map(String::as_str));
             flags.set(name, value.ok_or_else(|| Error::usage(format!("{arg} needs a value")))?)?;
         }
+        let mut unknown_variables = Vec::new();
         for (variable, value) in
             environment.filter(|(name, value)| name != "ETCD_VERSION" && !value.is_empty())
         {
             let Some(name) = variable.strip_prefix("ETCD_") else { continue };
             let name = name.trim_start_matches("EXPERIMENTAL_").to_ascii_lowercase().replace('_', "-");
             if default_of(&name).is_none() {
-                flags.warnings.push(format!("{variable} is not a variable of etcd"));
+                unknown_variables.push((variable, name));
             } else if flags.values.contains_key(&name) {
                 return Err(Error::usage(format!("both --{name} and {variable} are set")));
             } else {
                 flags.set(&name, &value)?;
             }
         }
-        let Some(file) = flags.value::<String>("config-file")? else { return Ok(flags) };
-        let mut from_file = Self::from_file(file.as_ref())?;
-        let ignored = flags.values.keys().filter(|name| *name != "config-file");
-        from_file
-            .warnings
-            .extend(ignored.map(|name| format!("--{name} has no effect together with --config-file")));
-        Ok(from_file)
+        if let Some(file) = flags.path("config-file")? {
+            return flags.replaced_by(Self::from_file(&file)?);
+        }
+        for (variable, name) in unknown_variables {
+            flags.skip_unknown(&name, &variable)?;
+        }
+        Ok(flags)
+    }
+
+    /// Returns the flags of a `file`, unless they would drop a protection that these flags name.
+    fn replaced_by(&self, mut file: Self) -> Result<Self> {
+        for name in self.values.keys().filter(|name| *name != "config-file") {
+            let is_named = Some(self.text(name)) != default_of(name);
+            if lists(PROTECTIONS, name) && is_named && self.text(name) != file.text(name) {
+                return Err(Error::usage(format!("--config-file replaces --{name}, which restricts access"))
+                    .hint("move the setting into the file"));
+            }
+            file.warnings.push(format!("--{name} has no effect together with --config-file"));
+        }
+        Ok(file)
+    }
+
+    /// Skips a variable or a key that etcd does not know, as etcd does. Fails if `name` looks like a flag that takes effect
+    /// and is not given, because the node would run without that flag. `written` is the name for messages.
+    pub(super) fn skip_unknown(&mut self, name: &str, written: &str) -> Result<()> {
+        let mut missing = HONOURED_FLAGS
+            .iter()
+            .filter(|(flag, ..)| !self.values.contains_key(*flag) && !["help", "version"].contains(flag));
+        if let Some((meant, ..)) = missing.find(|(flag, ..)| is_misspelling(name, flag)) {
+            return Err(Error::usage(format!(
+                "{written} is not a setting of etcd, but resembles --{meant}; correct or remove it"
+            )));
+        }
+        self.warnings.push(format!("{written} is not a setting of etcd"));
+        Ok(())
+    }
+
+    /// Whether a flag is given, even if only with its default.
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.values.contains_key(name)
     }
 
     pub(super) fn set(&mut self, name: &str, mut value: &str) -> Result<()> {

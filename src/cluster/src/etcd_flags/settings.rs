@@ -1,5 +1,6 @@
 //! Translates the flags that concern neither members nor certificates.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use consensusctl_kv::Setting;
@@ -14,6 +15,12 @@ const HEARTBEAT_MS: u32 = 100;
 const ELECTION_MS: u32 = 1000;
 const MAX_ELECTION_MS: u32 = 50_000;
 const MIN_HEARTBEATS_PER_ELECTION: u32 = 5;
+
+/// etcd's default for the `ttl` of `--auth-token jwt`.
+const JWT_LIFETIME: Duration = Duration::from_mins(5);
+
+/// etcd's default for `--bcrypt-cost`. The node's Argon2id has fixed parameters, so it can promise no more.
+const BCRYPT_COST: u32 = 10;
 
 impl EtcdFlags {
     /// How the node logs.
@@ -91,8 +98,47 @@ impl EtcdFlags {
             max_txn_ops: self.value("max-txn-ops")?.unwrap_or(default.max_txn_ops),
             watch_progress_ms: progress
                 .map_or(default.watch_progress_ms, |time| (time.as_millis() as u64).max(100)),
-            token_lifetime_seconds: self.value("auth-token-ttl")?.unwrap_or(default.token_lifetime_seconds),
+            token_lifetime_seconds: self.token_lifetime()?.unwrap_or(default.token_lifetime_seconds),
+            json: self.is_set("enable-grpc-gateway"),
         };
+        if self.value("bcrypt-cost")? > Some(BCRYPT_COST) {
+            let why = "passwords are hashed with Argon2id, whose cost cannot be raised; remove the flag";
+            return Err(self.invalid("bcrypt-cost", why));
+        }
         api.check().map(|()| api).map_err(Error::usage)
+    }
+
+    /// The shortest lifetime that the flags give to tokens, in seconds.
+    ///
+    /// The node signs tokens in its own way, so it needs none of the keys in `--auth-token`.
+    fn token_lifetime(&self) -> Result<Option<u64>> {
+        let invalid = |why: &str| self.invalid("auth-token", why);
+        let mut parts = self.text("auth-token").split(',');
+        let is_jwt = match parts.next() {
+            Some("simple") => false,
+            Some("jwt") => true,
+            _ => return Err(invalid("it must begin with `simple` or `jwt`")),
+        };
+        let mut options = BTreeMap::new();
+        for option in parts {
+            let Some((name @ ("ttl" | "sign-method" | "priv-key" | "pub-key"), value)) =
+                option.split_once('=')
+            else {
+                return Err(invalid("its options are ttl, sign-method, priv-key and pub-key, as NAME=VALUE"));
+            };
+            if options.insert(name, value).is_some() {
+                return Err(invalid(&format!("{name} is given twice")));
+            }
+        }
+        if is_jwt && !options.contains_key("priv-key") {
+            return Err(invalid(
+                "without priv-key, etcd accepts only tokens from elsewhere, which is not supported",
+            ));
+        }
+        let ttl = options.get("ttl").map(|text| humantime::parse_duration(text)).transpose();
+        let ttl = ttl.map_err(|why| invalid(&format!("ttl: {why}")))?.filter(|ttl| !ttl.is_zero());
+        let ttl = ttl.or(is_jwt.then_some(JWT_LIFETIME));
+        let seconds = ttl.map(|ttl| ttl.as_secs().clamp(1, ApiSettings::LONGEST_TOKEN_LIFETIME));
+        Ok(seconds.into_iter().chain(self.value("auth-token-ttl")?).min())
     }
 }

@@ -1,10 +1,12 @@
 //! Tests of the translation. `tests/interop/as_etcd` runs the nodes.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use consensusctl_core::NodeId;
 use consensusctl_net::ListenAddress;
 
+use super::parse::{IGNORED_FLAGS, IGNORED_SWITCHES, PROTECTIONS};
 use super::*;
 
 /// Prepares a node in `dir`. Words of the form `ETCD_NAME=value` are variables.
@@ -42,7 +44,7 @@ fn flags_and_variables_become_settings() {
 fn a_file_replaces_the_flags() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("etcd.yml");
-    let text = "name: a\nwal-dir:\nmax-txn-ops: 9\nexperimental-watch-progress-notify-interval: 2000000000\nnmae: b\n\
+    let text = "name: a\nwal-dir:\nmax-txn-ops: 9\nexperimental-watch-progress-notify-interval: 2000000000\ncolour: b\n\
                 peer-transport-security:\n  auto-tls: yes\n  allowed-cn: [x, y]\nclient-transport-security:\n  key-file: k\n";
     std::fs::write(&file, text).unwrap();
     let args = ["--name=b".to_owned(), format!("--config-file={}", file.display())];
@@ -79,9 +81,9 @@ fn a_peer_port_is_closed_only_by_tls_with_a_ca() {
     for (schemes, flags, is_open) in [
         ("https://localhost:1", format!("{certificate} {trusted}"), false),
         ("https://localhost:1", format!("{certificate} {trusted} --peer-auto-tls"), false),
-        ("https://localhost:1", format!("{trusted} --peer-auto-tls"), true),
+        ("https://localhost:1", "--peer-auto-tls".to_owned(), true),
         ("https://localhost:1", certificate.clone(), true),
-        ("http://localhost:1", format!("{certificate} {trusted} --peer-client-cert-auth"), true),
+        ("http://localhost:1", certificate.clone(), true),
         ("https://localhost:1,http://localhost:2", format!("{certificate} {trusted}"), true),
     ] {
         let line = format!("--listen-peer-urls {schemes} {flags}");
@@ -121,6 +123,15 @@ fn what_is_wrong_or_unsafe_is_refused_before_any_data_is_written() {
             "--listen-peer-urls https://localhost:1 --peer-cert-file x --peer-key-file x --peer-cert-allowed-cn x",
             "needs --peer-trusted",
         ),
+        (
+            "--listen-client-urls https://localhost:1,http://0.0.0.0:2 --cert-file x --key-file x --trusted-ca-file x",
+            "does not protect http://0.0.0.0:2",
+        ),
+        ("--auth-token jwt,priv-key=k,tll=3s", "its options are"),
+        ("--auth-token jwt,priv-key=k,ttl=soon", "ttl: "),
+        ("--auth-token jwt,pub-key=k", "without priv-key"),
+        ("--auth-token opaque", "must begin"),
+        ("ETCD_CLIENT_CERT_AUHT=true", "resembles --client-cert-auth"),
         ("--tls-min-version TLS1.1", "use TLS1.2"),
         ("--heartbeat-interval 500", "5 times"),
         ("--initial-cluster a=http://localhost:1", "lacks --name"),
@@ -137,4 +148,165 @@ fn what_is_wrong_or_unsafe_is_refused_before_any_data_is_written() {
     std::fs::create_dir_all(dir.path().join("data/member/wal")).unwrap();
     std::fs::write(dir.path().join("data/member/wal/0-0.wal"), "").unwrap();
     assert!(prepare(&dir, "--name a").unwrap_err().hint.unwrap().contains("snapshot save"));
+}
+
+#[test]
+fn a_token_has_the_shortest_lifetime_that_the_flags_name() {
+    for (line, seconds) in [
+        ("--auth-token simple", 86_400),
+        ("--auth-token jwt,priv-key=k,sign-method=RS256", 300),
+        ("--auth-token jwt,priv-key=k,ttl=1.5h", 5400),
+        ("--auth-token jwt,priv-key=k,ttl=10m --auth-token-ttl 20", 20),
+        ("--auth-token jwt,priv-key=k,ttl=3s --auth-token-ttl 20", 3),
+    ] {
+        let (node, _) = prepare(&tempfile::tempdir().unwrap(), line).unwrap();
+        assert_eq!(node.config.api.token_lifetime_seconds, seconds, "{line}");
+    }
+}
+
+/// The flags that the node may ignore, each group with the reason why that lets nobody in.
+const HARMLESS: [(&str, &str); 5] = [
+    (
+        "tunes storage, Raft or sockets",
+        "backend-* bootstrap-defrag-threshold-megabytes compaction-* downgrade-check-time max-snapshots max-wals \
+         raft-read-timeout raft-write-timeout snapshot-catch* snapshot-count wait-cluster-ready-timeout feature-gates \
+         enable-lease-checkpoint* initial-election-tick-advance memory-mlock pre-vote socket-reuse-* \
+         stop-grpc-service-on-defrag txn-mode-write-with-shared-buffer",
+    ),
+    (
+        "concerns logs, metrics or traces",
+        "distributed-tracing-* log-output log-outputs log-package-levels log-rotation-config-json logger metrics \
+         warning-* debug enable-distributed-tracing enable-log-rotation",
+    ),
+    (
+        "belongs to something that the node never does",
+        "discovery-* discovery-insecure-* proxy-* enable-v2 enable-v2v3 v2-deprecation enable-pprof unsafe-no-fsync \
+         client-cert-file client-key-file",
+    ),
+    (
+        "the node always does this: it refuses foreign web pages, compares its data, and limits each connection",
+        "cors compact-hash-check-enabled compact-hash-check-time corrupt-check-time initial-corrupt-check \
+         grpc-keepalive-* max-concurrent-streams",
+    ),
+    ("the node generates a new certificate at each start", "self-signed-cert-validity"),
+];
+
+#[test]
+fn no_ignored_flag_names_a_protection() {
+    let words = |lists: &[&'static str]| -> BTreeSet<_> {
+        lists.iter().flat_map(|it| it.split_whitespace()).collect()
+    };
+    assert_eq!(words(&[IGNORED_FLAGS, IGNORED_SWITCHES]), words(&HARMLESS.map(|(_, flags)| flags)));
+}
+
+/// A value with which a protection restricts something. `pem` is a file with a key and certificates.
+fn restricting_value<'a>(flag: &str, pem: &'a str) -> &'a str {
+    match flag {
+        "client-cert-auth" | "peer-client-cert-auth" => "true",
+        "enable-grpc-gateway" => "false",
+        "tls-min-version" => "TLS1.3",
+        "tls-max-version" => "TLS1.2",
+        "cipher-suites" => "TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384",
+        "auth-token" => "jwt,priv-key=k,ttl=3s",
+        "auth-token-ttl" | "bcrypt-cost" => "14",
+        _ if flag.ends_with("-file") => pem,
+        _ if flag.contains("-allowed-") => "example.org",
+        _ => panic!("--{flag} needs a value here"),
+    }
+}
+
+/// Prepares a node from `settings`, given as flags, as variables, and in a file. Returns what the node enforces in each
+/// case, or `None` if it refuses to start.
+fn enforced(dir: &tempfile::TempDir, settings: &[(&str, &str)]) -> [Option<String>; 3] {
+    consensusctl_protocols::register();
+    let data = dir.path().join("data");
+    let settings = [settings, &[("data-dir", data.to_str().unwrap())]].concat();
+    let variable = |name: &str| format!("ETCD_{}", name.to_uppercase().replace('-', "_"));
+    let file = dir.path().join("etcd.yml");
+    let lines: Vec<_> = settings.iter().map(|(name, value)| format!("{name}: {value}")).collect();
+    std::fs::write(&file, lines.join("\n")).unwrap();
+    let flags: Vec<_> = settings.iter().map(|(name, value)| format!("--{name}={value}")).collect();
+    let sources = [
+        EtcdFlags::parse(&flags, std::iter::empty()),
+        EtcdFlags::parse(&[], settings.iter().map(|(name, value)| (variable(name), (*value).to_owned()))),
+        EtcdFlags::parse(&[format!("--config-file={}", file.display())], std::iter::empty()),
+    ];
+    sources.map(|flags| {
+        let mut flags = flags.ok()?;
+        let api = flags.settings().ok()?.api;
+        let tls = flags.tls(&flags.node_urls().unwrap(), &data).ok()?;
+        Some(format!("{api:?} {tls:?}"))
+    })
+}
+
+#[test]
+fn every_protection_is_enforced_or_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let pem = "/etc/etcd/all.pem";
+    let urls = [("listen-client-urls", "https://localhost:1"), ("listen-peer-urls", "https://localhost:2")];
+    let generated = [&urls[..], &[("auto-tls", "true"), ("peer-auto-tls", "true")]].concat();
+    let files = ["cert-file", "key-file", "peer-cert-file", "peer-key-file"].map(|flag| (flag, pem));
+    let own = [&urls[..], &files].concat();
+    let trusting = [&own[..], &[("trusted-ca-file", pem), ("peer-trusted-ca-file", pem)]].concat();
+    for base in [&[][..], &files, &generated, &own, &trusting] {
+        let [without, ..] = enforced(&dir, base);
+        assert!(without.is_some(), "{base:?}");
+        for flag in PROTECTIONS.split(' ').chain(["host-whitelist"]) {
+            // The CA of the peers already turns their check on.
+            let is_on = |(given, _): &(&str, &str)| {
+                *given == flag || (*given, flag) == ("peer-trusted-ca-file", "peer-client-cert-auth")
+            };
+            if base.iter().any(is_on) {
+                continue;
+            }
+            let value = if flag == "host-whitelist" { "example.org" } else { restricting_value(flag, pem) };
+            let [flags, variables, file] = enforced(&dir, &[base, &[(flag, value)]].concat());
+            assert_ne!(flags, without, "--{flag} is ignored with {base:?}");
+            assert_eq!((&variables, &file), (&flags, &flags), "{flag} with {base:?}");
+        }
+    }
+
+    let file = dir.path().join("other.yml");
+    std::fs::write(&file, "name: a").unwrap();
+    for flag in PROTECTIONS.split(' ') {
+        let args = [
+            format!("--{flag}={}", restricting_value(flag, pem)),
+            format!("--config-file={}", file.display()),
+        ];
+        let error = EtcdFlags::parse(&args, std::iter::empty()).unwrap_err();
+        assert!(error.message.contains("restricts access"), "{error}");
+    }
+}
+
+#[test]
+fn a_file_is_read_as_its_author_meant_it_or_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("etcd.yml");
+    let read = |text: &str| {
+        std::fs::write(&file, text).unwrap();
+        EtcdFlags::parse(&[format!("--config-file={}", file.display())], std::iter::empty())
+    };
+    for text in [
+        "\u{feff}data-dir: d\r\nname: a\r\n",
+        "\u{feff}# our store\ndata-dir: d",
+        "---\nData-Dir: d\n---\n",
+        "data-dir: d\ndatadir: d\ncolour: green\nsocket-options:\n  reuse-port: true",
+        "data-dir: d\nclient-transport-security:\n  ca-file: ''\n  allowed-cn: []\npeer-transport-security:",
+    ] {
+        assert_eq!(read(text).unwrap().text("data-dir"), "d", "{text:?}");
+    }
+    for (text, why) in [
+        ("data_dir: d", "resembles --data-dir"),
+        ("name: a\n\u{feff}data-dir: d", "resembles --data-dir"),
+        ("client-transport-security:\n\u{a0}\u{a0}client-cert-auth: true", "resembles --client-cert-auth"),
+        ("name: a\n---\ndata-dir: d", "several documents"),
+        ("client-transport-securty:\n  client-cert-auth: true", "not a section"),
+        ("client-transport-security:\n  ca-file: ca.crt", "not a setting of"),
+        ("peer-transport-security:\nallowed-cn: a", "belongs into"),
+        ("client-transport-security:\n  client-cert-auth: true\nclient-cert-auth: false", "set twice"),
+        ("data-dir: d\ndata-dir: e", "duplicate"),
+    ] {
+        let error = read(text).unwrap_err();
+        assert!(error.message.contains(why), "{text:?}: {error}");
+    }
 }

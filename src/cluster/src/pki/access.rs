@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 use consensusctl_client::{ControlClient, Error as ClientError};
 use consensusctl_core::NodeId;
 use consensusctl_core::transport::Subject;
-use consensusctl_net::tls::{ClientFiles, ClientPolicy, ClientTls, InvalidCredentials, revoked_in};
+use consensusctl_net::tls::{
+    ClientFiles, ClientPolicy, ClientTls, InvalidCredentials, plain_pem, revoked_in,
+};
 
 use crate::config::ClusterConfig;
 use crate::config::key_file::read_private;
@@ -145,13 +147,15 @@ impl ClientSource {
                 let ca = std::fs::read_to_string(ca)
                     .map_err(|error| Error::usage(format!("{}: {error}", ca.display())))?;
                 let own = own.as_ref().map(|(cert, key)| read_pair(cert, key)).transpose()?;
-                ClientFiles::new(&ca, own.as_ref().map(|text| text.as_str()))
+                ClientFiles::new(&plain_pem(&ca), own.as_ref().map(|text| text.as_str()))
             }
         };
         match revocations {
             RevocationSource::None => {}
             RevocationSource::CaFile(file) => {
-                files.revoked.extend(revoked_in(&std::fs::read_to_string(file).unwrap_or_default()));
+                files
+                    .revoked
+                    .extend(revoked_in(&plain_pem(&std::fs::read_to_string(file).unwrap_or_default())));
             }
             RevocationSource::Pki(pki) => pki.add_revocations(&mut files)?,
         }

@@ -24,7 +24,7 @@ use std::time::Duration;
 use consensusctl_core::NodeId;
 use consensusctl_core::transport::Subject;
 use consensusctl_net::tls::{
-    CertificateAuthority, CredentialFiles, Credentials, DEFAULT_VALIDITY, Issued, REVOKED,
+    CertificateAuthority, CredentialFiles, Credentials, DEFAULT_VALIDITY, Issued, REVOKED, plain_pem,
 };
 use consensusctl_telemetry::NodeStatus;
 use consensusctl_wal::final_name;
@@ -221,7 +221,7 @@ pub fn certify_client(dir: &Path, name: &str, terms: &CertificateTerms) -> Resul
 
 /// Revokes all certificates that have been issued to the client `name`, and returns how many there are.
 ///
-/// A node learns of the revocation only when its own certificate is next renewed.
+/// The nodes learn of the revocation with their next certificates, or from each other.
 pub fn revoke_client(dir: &Path, name: &str) -> Result<usize> {
     load_ca(dir, &CertificateTerms::default())?;
     let known = clients(dir)?;
@@ -251,7 +251,8 @@ fn clients(dir: &Path) -> Result<String> {
     let file = dir.join(KEYS).join(CLIENTS_FILE);
     match std::fs::read_to_string(&file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
-        text => text.map_err(|error| Error::at("cannot read", &file, &error)),
+        Err(error) => Err(Error::at("cannot read", &file, &error)),
+        Ok(text) => Ok(plain_pem(&text).to_string()),
     }
 }
 

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 
 use consensusctl_client::Client;
 use consensusctl_net::tls::{
-    ClientTls, RELOAD_INTERVAL, Revocations, ServerTls, Subjects, TrustPolicy, revoked_in,
+    ClientTls, RELOAD_INTERVAL, RevocationSync, Revocations, ServerTls, Subjects, TrustPolicy, revoked_in,
 };
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -74,7 +74,7 @@ impl GatewayTlsSource {
             subjects: Some(Subjects { clients: self.client_subjects.clone(), ..Subjects::default() }),
             revoked: revoked_in(ca).collect(),
             learned: revocations.cloned().unwrap_or_default(),
-            is_incomplete: revocations.is_none(),
+            sync: if revocations.is_some() { RevocationSync::Complete } else { RevocationSync::Starting },
             ..TrustPolicy::default()
         })
     }

@@ -87,10 +87,10 @@ pub async fn accept(stream: Socket, tls: &ServerTls, roles: Roles) -> io::Result
     let addresses = stream.addresses();
     let stream = TlsAcceptor::from(tls.config(roles)).accept(stream).await?;
     let (socket, connection) = stream.get_ref();
-    if connection.peer_certificates().is_some() {
-        tls.wait_for_policy().await;
-    }
     let presenter = Presenter::Caller { roles, claimed: claimed_id(connection.server_name()) };
+    if let Some(chain) = connection.peer_certificates() {
+        tls.wait_for_revocations(chain, &presenter).await;
+    }
     // Also for a resumed session, whose certificate the library does not check again.
     let trusted = connection
         .peer_certificates()

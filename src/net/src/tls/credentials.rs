@@ -3,7 +3,7 @@
 use std::fmt;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use consensusctl_core::NodeId;
@@ -28,7 +28,8 @@ use super::peer::PeerVerifier;
 use super::problem::classify;
 use super::trust::{Certified, Presenter, Roles, Trust};
 use super::{
-    Issued, ListProblem, MemberProof, REVOKED, RevocationReport, TlsLimits, TrustPolicy, revoked_in,
+    Issued, ListProblem, MemberProof, REVOKED, RevocationReport, RevocationSync, Revocations, TlsLimits,
+    TlsVersions, TrustPolicy, revoked_in,
 };
 
 /// The protocols above TLS that a port serves, in order of preference.
@@ -47,6 +48,8 @@ pub struct Credentials {
     subject: Subject,
     server: ServerTls,
     file: Option<PathBuf>,
+    /// Held while new settings are derived from the current ones, so that no revocation is lost between two updates.
+    updating: Arc<Mutex<()>>,
 }
 
 /// The contents of the PEM files from which [`Credentials`] are made.
@@ -82,9 +85,8 @@ impl CredentialFiles {
 pub struct ServerTls(watch::Sender<AcceptSettings>);
 
 struct AcceptSettings {
-    config: Arc<ServerConfig>,
-    /// The TLS configuration of ports that let callers with unknown certificates in.
-    lenient_config: Arc<ServerConfig>,
+    /// The TLS configuration for each kind of port.
+    configs: Vec<(Roles, Arc<ServerConfig>)>,
     /// Decides whose certificates are accepted; `None` if callers have no certificates.
     trust: Option<Arc<Trust>>,
     identity: Identity,
@@ -173,11 +175,16 @@ impl ServerTls {
         Ok(())
     }
 
-    /// Waits until a gateway has learned the cluster's revoked certificates; see [`TrustPolicy::is_incomplete`].
-    pub(super) async fn wait_for_policy(&self) {
-        let is_complete = |settings: &AcceptSettings| {
-            settings.trust.as_ref().is_none_or(|trust| !trust.policy.is_incomplete)
-        };
+    /// Waits until the port knows enough of its cluster's revocations to judge the holder of `chain`; see
+    /// [`RevocationSync`].
+    pub(super) async fn wait_for_revocations(&self, chain: &[CertificateDer<'_>], presenter: &Presenter) {
+        let sync_of = |settings: &AcceptSettings| settings.trust.as_ref().map(|trust| trust.policy.sync);
+        if !sync_of(&self.0.borrow()).is_some_and(|sync| sync.delays(None)) {
+            return;
+        }
+        let Ok(Some(holder)) = self.identify(chain, presenter) else { return };
+        let is_complete =
+            |settings: &AcceptSettings| !sync_of(settings).is_some_and(|sync| sync.delays(holder.subject));
         // This cannot fail, because `self` is a sender.
         let _ = self.0.subscribe().wait_for(is_complete).await;
     }
@@ -193,8 +200,8 @@ impl ServerTls {
 
     pub(super) fn config(&self, roles: Roles) -> Arc<ServerConfig> {
         let settings = self.0.borrow();
-        let is_lenient = settings.trust.as_ref().is_some_and(|trust| trust.ignores_unknown_issuers(roles));
-        Arc::clone(if is_lenient { &settings.lenient_config } else { &settings.config })
+        let found = settings.configs.iter().find(|(of, _)| *of == roles);
+        Arc::clone(&found.expect("each kind of port has a configuration").1)
     }
 
     /// Verifies a certificate chain with the current trust policy, and returns its holder. See [`Trust::identify`].
@@ -300,6 +307,7 @@ impl Credentials {
             subject,
             server: ServerTls(watch::Sender::new(AcceptSettings::of(subject, files)?)),
             file: None,
+            updating: Arc::default(),
         })
     }
 
@@ -319,14 +327,54 @@ impl Credentials {
     ///
     /// If the new keys cannot be used, the old keys stay and an error is returned. With an external PKI, the new trust
     /// policy still takes effect, even if it cuts this node off.
+    ///
+    /// A node that [shares](Self::share_revocations) its revocations keeps those that the new files lack.
     pub fn replace(&self, files: &CredentialFiles) -> Result<(), InvalidCredentials> {
-        let replace = |settings| drop(self.server.0.send_replace(settings));
-        let Err(unusable) = AcceptSettings::of(self.subject, files).map(replace) else { return Ok(()) };
-        if files.policy.subjects.is_some() {
-            let keys = self.server.0.borrow().keys.clone();
-            replace(AcceptSettings::new(keys, Some(Trust::new(files.policy.clone())?))?);
+        let _updating = self.updating.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut files = files.clone();
+        if let Some(old) = self.server.trust().filter(|old| old.policy.sync != RevocationSync::Off) {
+            files.policy.learned = old.all_revocations();
+            files.policy.sync = old.policy.sync;
         }
-        Err(unusable)
+        match AcceptSettings::of(self.subject, &files) {
+            Ok(settings) => {
+                self.server.0.send_replace(settings);
+                Ok(())
+            }
+            Err(unusable) => {
+                if files.policy.subjects.is_some() {
+                    self.replace_policy(files.policy)?;
+                }
+                Err(unusable)
+            }
+        }
+    }
+
+    fn replace_policy(&self, policy: TrustPolicy) -> Result<(), InvalidCredentials> {
+        let keys = self.server.0.borrow().keys.clone();
+        self.server.0.send_replace(AcceptSettings::new(keys, Some(Trust::new(policy)?))?);
+        Ok(())
+    }
+
+    /// Adds the revocations that a node has `learned` from its cluster, and records how complete they are. From then on,
+    /// the node forgets no revocation. Returns whether any of them is new.
+    pub fn share_revocations(&self, learned: &Revocations, sync: RevocationSync) -> bool {
+        let _updating = self.updating.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(trust) = self.server.trust() else { return false };
+        // Nothing revokes an operator of the cluster's own CA, so such an operator has nothing to wait for.
+        let sync = if trust.policy.subjects.is_none() { sync.max(RevocationSync::NoQuorum) } else { sync };
+        let mut all = trust.all_revocations();
+        let has_news = all.merge(learned);
+        if has_news || sync != trust.policy.sync {
+            self.replace_policy(TrustPolicy { learned: all, sync, ..trust.policy.clone() })
+                .expect("the same keys and files are in use");
+        }
+        has_news
+    }
+
+    /// How much the node has learned of its cluster's revocations.
+    pub fn revocation_sync(&self) -> RevocationSync {
+        self.server.trust().map(|trust| trust.policy.sync).unwrap_or_default()
     }
 
     /// Returns the remaining time and the total validity period of the certificate that expires first, among the node's
@@ -348,7 +396,7 @@ impl Credentials {
         self.server.0.borrow().trust.as_ref().map(|trust| trust.revoked()).unwrap_or_default()
     }
 
-    /// What the node tells gateways about revoked certificates.
+    /// What the node tells its peers and gateways about revoked certificates.
     pub fn revocation_report(&self) -> RevocationReport {
         self.server.trust().map(|trust| trust.report.clone()).unwrap_or_default()
     }
@@ -417,11 +465,16 @@ impl AcceptSettings {
         let chains = [&keys.member.cert, &keys.server.cert, &caller.cert];
         let presented = chains.into_iter().flatten().filter_map(Issued::parse).collect();
         let limits = trust.as_ref().map(|trust| trust.policy.limits.clone()).unwrap_or_default();
-        let versions: &[_] = if limits.requires_tls13 { &[&TLS13] } else { &[&TLS13, &TLS12] };
         let provider = Arc::new(provider_within(&limits));
-        let config = |checks_issuers: bool| {
+        let config = |roles: Roles| {
+            let versions: &[_] = match limits.versions {
+                TlsVersions::Tls13 => &[&TLS13],
+                TlsVersions::Tls12 if roles == Roles::WithoutMembers => &[&TLS12],
+                TlsVersions::Tls12 | TlsVersions::Both => &[&TLS13, &TLS12],
+            };
             let verifier = match &trust {
-                Some(trust) => Arc::new(CallerVerifier::new(checks_issuers.then(|| Arc::clone(&trust.all)))),
+                Some(trust) if trust.ignores_unknown_issuers(roles) => Arc::new(CallerVerifier::new(None)),
+                Some(trust) => Arc::new(CallerVerifier::new(Some(Arc::clone(&trust.all)))),
                 None => WebPkiClientVerifier::no_client_auth(),
             };
             let mut config = ServerConfig::builder_with_provider(Arc::clone(&provider))
@@ -429,11 +482,14 @@ impl AcceptSettings {
                 .with_client_cert_verifier(verifier)
                 .with_cert_resolver(keys.clone());
             config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).to_vec();
-            Ok::<_, rustls::Error>(Arc::new(config))
+            Ok::<_, rustls::Error>((roles, Arc::new(config)))
         };
         Ok(Self {
-            config: config(true)?,
-            lenient_config: config(false)?,
+            configs: vec![
+                config(Roles::All)?,
+                config(Roles::WithoutMembers)?,
+                config(Roles::AnyoneAsMember)?,
+            ],
             trust: trust.map(Arc::new),
             identity: Identity::from_pem(&*files.caller, &*files.caller),
             keys: files,
@@ -487,6 +543,18 @@ pub(super) fn certified_key(text: &str) -> Result<Arc<CertifiedKey>, InvalidCred
 pub fn keeping_revocations(new: &str, old: &str) -> Zeroizing<String> {
     let kept = old.split_inclusive('\n').filter(|line| line.starts_with(REVOKED) && !new.contains(line));
     Zeroizing::new(kept.collect::<String>() + new)
+}
+
+/// Returns the `text` of a PEM file without byte order marks and indentation, and with line feeds.
+///
+/// Editors add both, and the library silently skips a block whose first line has either.
+pub fn plain_pem(text: &str) -> Zeroizing<String> {
+    // With its final size, so that growing leaves no copy of a key behind.
+    let mut plain = Zeroizing::new(String::with_capacity(text.len() + 1));
+    for line in text.lines() {
+        plain.extend([line.trim_start_matches('\u{feff}').trim(), "\n"]);
+    }
+    plain
 }
 
 /// Splits a file that a CA has issued: into the private key with its certificate, and the CA's certificate.

@@ -42,12 +42,14 @@ pub(crate) use client::ClientStream;
 pub use client::{ClientFiles, ClientTls, RELOAD_INTERVAL};
 pub use client_policy::ClientPolicy;
 pub(crate) use credentials::HANDSHAKE_TIMEOUT;
-pub use credentials::{CredentialFiles, Credentials, InvalidCredentials, ServerTls, keeping_revocations};
+pub use credentials::{
+    CredentialFiles, Credentials, InvalidCredentials, ServerTls, keeping_revocations, plain_pem,
+};
 pub use issued::{Issued, is_due};
 pub use members::{AllowedNames, MemberProof};
 pub use problem::problem;
-pub use revocations::{CrlFile, REVOKED, RevocationReport, Revocations, revoked_in};
-pub use trust::{ID, ListProblem, Roles, Subjects, TlsLimits, TrustPolicy};
+pub use revocations::{CrlFile, REVOKED, RevocationReport, RevocationSync, Revocations, revoked_in};
+pub use trust::{ID, ListProblem, Roles, Subjects, TlsLimits, TlsVersions, TrustPolicy};
 
 #[cfg(test)]
 mod tests;

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use bytes::Bytes;
+use consensusctl_core::transport::Subject;
 use rustls::CertificateError;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
@@ -11,7 +12,7 @@ use sha2::{Digest as _, Sha256};
 use x509_parser::parse_x509_crl;
 
 use super::issued::CaName;
-use super::{InvalidCredentials, Issued};
+use super::{InvalidCredentials, Issued, plain_pem};
 
 /// The beginning of a line with a revoked serial number, in a file that the cluster's CA has written.
 pub const REVOKED: &str = "revoked ";
@@ -19,7 +20,34 @@ pub const REVOKED: &str = "revoked ";
 /// Returns the serial numbers of the revoked certificates listed in `text`, one for each line that starts with
 /// [`REVOKED`].
 pub fn revoked_in(text: &str) -> impl Iterator<Item = String> {
-    text.lines().filter_map(|line| line.strip_prefix(REVOKED)).map(str::to_owned)
+    text.lines().filter_map(|line| line.trim().strip_prefix(REVOKED)).map(|serial| serial.trim().to_owned())
+}
+
+/// How much a port has learned of its cluster's revocations since its start.
+///
+/// A caller whose certificate might be among those that the port has yet to learn waits after its handshake.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum RevocationSync {
+    /// The port relies on its own files alone, as etcd does. Nobody waits.
+    #[default]
+    Off,
+    /// No node has been asked yet. Only members are let in, who have to ask each other.
+    Starting,
+    /// Too few nodes have answered. Operators are let in, too, who have to repair the cluster.
+    NoQuorum,
+    /// Enough nodes have answered. Nobody waits.
+    Complete,
+}
+
+impl RevocationSync {
+    /// Whether the holder of a certificate has to wait. A client is no `subject`.
+    pub(super) fn delays(self, subject: Option<Subject>) -> bool {
+        match subject {
+            Some(Subject::Node(_)) => false,
+            Some(Subject::Operator) => self == Self::Starting,
+            None => matches!(self, Self::Starting | Self::NoQuorum),
+        }
+    }
 }
 
 /// A file with certificate revocation lists, as PEM or DER. The file is as trusted as the configuration, so neither its
@@ -48,8 +76,14 @@ impl CrlFile {
 
     pub(super) fn parse(&self) -> Result<Vec<Crl>, InvalidCredentials> {
         let invalid = || InvalidCredentials::NoCrl(self.path.clone());
-        let lists: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(&self.contents).collect();
+        let text = plain_pem(&String::from_utf8_lossy(&self.contents));
+        let lists: Result<Vec<_>, _> =
+            CertificateRevocationListDer::pem_slice_iter(text.as_bytes()).collect();
         let mut lists = lists.map_err(|_| invalid())?;
+        // The library skips a list whose first line is damaged.
+        if lists.len() != text.matches("END X509 CRL").count() {
+            return Err(invalid());
+        }
         if lists.is_empty() {
             lists.push(self.contents.clone().into());
         }
@@ -154,7 +188,7 @@ impl Revocations {
         Ok(())
     }
 
-    /// Encodes the revoked certificates as the report that a node sends to gateways.
+    /// Encodes the revoked certificates as the report that a node sends to its peers and to gateways.
     pub fn report(&self) -> RevocationReport {
         let entries: Bytes = self.0.iter().flatten().copied().collect();
         RevocationReport { digest: Bytes::copy_from_slice(&Sha256::digest(&entries)), entries }

@@ -191,3 +191,23 @@ fn a_role_needs_both_its_issuer_and_its_subject() {
         assert_eq!(found, role, "{name} with {hosts}");
     }
 }
+
+#[test]
+fn no_revocation_list_in_a_file_is_overlooked() {
+    let key = rcgen::KeyPair::generate().unwrap();
+    let issuer = rcgen::Issuer::new(rcgen::CertificateParams::default(), key);
+    let list = rcgen::CertificateRevocationListParams {
+        this_update: rcgen::date_time_ymd(2020, 1, 1),
+        next_update: rcgen::date_time_ymd(2021, 1, 1),
+        crl_number: 1.into(),
+        issuing_distribution_point: None,
+        revoked_certs: Vec::new(),
+        key_identifier_method: rcgen::KeyIdMethod::Sha256,
+    };
+    let list = list.signed_by(&issuer).unwrap().pem().unwrap();
+    let count =
+        |text: String| CrlFile { path: "list".into(), contents: text.into() }.parse().map(|it| it.len()).ok();
+    assert_eq!(count(format!("\u{feff}{list}{list}")), Some(2));
+    assert_eq!(count(format!("{list}  {list}")), Some(2));
+    assert_eq!(count(format!("{}{list}", &list[1..])), None);
+}

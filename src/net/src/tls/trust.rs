@@ -13,7 +13,10 @@ use rustls::{CertificateError, OtherError};
 
 use super::authorities::{Authorities, Purpose};
 use super::revocations::Scope;
-use super::{AllowedNames, CrlFile, InvalidCredentials, Issued, MemberProof, RevocationReport, Revocations};
+use super::{
+    AllowedNames, CrlFile, InvalidCredentials, Issued, MemberProof, RevocationReport, RevocationSync,
+    Revocations,
+};
 
 /// The placeholder for a member's id in [`Subjects::member_pattern`].
 pub const ID: &str = "{id}";
@@ -47,20 +50,32 @@ pub struct TrustPolicy {
     pub checks_member_address: bool,
     /// Revoked [serial numbers](Issued::serial).
     pub revoked: BTreeSet<String>,
-    /// The revocations that a gateway has learned from its cluster.
+    /// The revocations that the port has learned from its cluster, or from earlier versions of its files.
     pub learned: Revocations,
-    /// Whether a gateway has yet to learn the cluster's revocations. Callers with a certificate wait until then.
-    pub is_incomplete: bool,
+    /// Whether `learned` is complete.
+    pub sync: RevocationSync,
 }
 
 /// Restrictions on the TLS that a port speaks. By default, the port offers TLS 1.2 and 1.3 with all cipher suites.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TlsLimits {
-    /// Whether the port refuses TLS 1.2.
-    pub requires_tls13: bool,
+    /// The versions that the port offers.
+    pub versions: TlsVersions,
     /// The cipher suites for TLS 1.2, by their names in Go, such as `TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256`. An empty list
     /// allows all.
     pub cipher_suites: Vec<String>,
+}
+
+/// The versions of TLS that a port offers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum TlsVersions {
+    /// TLS 1.2 and 1.3.
+    #[default]
+    Both,
+    /// Only TLS 1.2. A port for members still offers TLS 1.3, because members speak nothing else.
+    Tls12,
+    /// Only TLS 1.3.
+    Tls13,
 }
 
 /// The certificate names that identify members, operators and clients when an external PKI issues the certificates.
@@ -210,6 +225,11 @@ impl Trust {
             list_issuers,
             all: Arc::new(all),
         })
+    }
+
+    /// Everything that is revoked, by the files or by the cluster.
+    pub(super) fn all_revocations(&self) -> Revocations {
+        Revocations::from_entries(&self.report.entries)
     }
 
     /// Whether a port lets a caller with an unknown certificate in. etcd does so where it has no CA for its callers.

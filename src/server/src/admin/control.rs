@@ -12,7 +12,9 @@ use consensusctl_core::transport::Subject;
 use consensusctl_core::{
     Decode as _, DesiredMember, Digest, Encode as _, Index, MembershipRequest, NodeId, Proofs,
 };
-use consensusctl_net::tls::{CredentialFiles, Credentials, ListProblem, PeerIdentity, keeping_revocations};
+use consensusctl_net::tls::{
+    CredentialFiles, Credentials, ListProblem, PeerIdentity, RevocationSync, keeping_revocations,
+};
 use consensusctl_net::transport::Rule;
 use consensusctl_telemetry::{ConfigurationReport, NodeStatus, Position, Recorded};
 use consensusctl_wal::{RealDisk, replace_file};
@@ -193,9 +195,16 @@ impl ControlService for Control {
         &self,
         request: Request<pb::GetRevocationsRequest>,
     ) -> Result<Response<pb::GetRevocationsResponse>, Status> {
-        if let Some(ListProblem::Invalid(_)) = self.node.credentials().list_problem() {
-            // A gateway would take the rest for complete.
-            return Err(Status::unavailable("this node cannot read one of its revocation lists"));
+        let caller = request.extensions().get().and_then(PeerIdentity::subject);
+        // A member adds up the answers of a quorum, but a gateway would take one answer for complete.
+        if !matches!(caller, Some(Subject::Node(_))) {
+            let credentials = self.node.credentials();
+            if let Some(ListProblem::Invalid(_)) = credentials.list_problem() {
+                return Err(Status::unavailable("this node cannot read one of its revocation lists"));
+            }
+            if matches!(credentials.revocation_sync(), RevocationSync::Starting | RevocationSync::NoQuorum) {
+                return Err(Status::unavailable("this node has yet to learn the revocations of its peers"));
+            }
         }
         let report = self.node.credentials().revocation_report();
         let entries = if request.get_ref().known == report.digest { Bytes::new() } else { report.entries };

@@ -18,8 +18,8 @@ use tokio::time::Instant;
 use super::connection_slots::SlotState;
 
 /// The maximum number of connections of one member. A member needs one connection for its link, one to compare hashes,
-/// and one to ask about leases. The rest is for connections that have broken unnoticed, and for tools on the member's
-/// host.
+/// one to ask about leases, and one to ask about revocations. The rest is for connections that have broken unnoticed,
+/// and for tools on the member's host.
 const MAX_CONNECTIONS: usize = 8;
 
 /// The maximum memory that the calls from one cluster member may use, in bytes.

@@ -19,6 +19,10 @@ pub struct ApiSettings {
     pub watch_progress_ms: u64,
     /// How long the tokens from `Authenticate` are valid.
     pub token_lifetime_seconds: u64,
+    /// Whether the API is also served as JSON over HTTP, below `/v3`.
+    // Left out by default, because nodes compare their settings, also during an upgrade.
+    #[serde(skip_serializing_if = "Clone::clone")]
+    pub json: bool,
 }
 
 impl Default for ApiSettings {
@@ -29,6 +33,7 @@ impl Default for ApiSettings {
             max_txn_ops: Limits::default().max_txn_ops,
             watch_progress_ms: 5000,
             token_lifetime_seconds: TOKEN_LIFETIME,
+            json: true,
         }
     }
 }
@@ -39,13 +44,16 @@ impl ApiSettings {
     /// The size is limited because replicating a large request delays all other requests.
     pub const LARGEST_REQUEST: usize = 10 << 20;
 
+    /// The highest allowed value of `token_lifetime_seconds`: a year.
+    pub const LONGEST_TOKEN_LIFETIME: u64 = 365 * TOKEN_LIFETIME;
+
     /// Checks that all settings are within their ranges. The error names the first setting that is not.
     pub fn check(&self) -> Result<(), String> {
         let ranges = [
             ("max_request_bytes", self.max_request_bytes as u64, 1, Self::LARGEST_REQUEST as u64),
             ("max_txn_ops", self.max_txn_ops as u64, 1, 1_000_000),
             ("watch_progress_ms", self.watch_progress_ms, 100, 24 * 3_600_000),
-            ("token_lifetime_seconds", self.token_lifetime_seconds, 1, 365 * TOKEN_LIFETIME),
+            ("token_lifetime_seconds", self.token_lifetime_seconds, 1, Self::LONGEST_TOKEN_LIFETIME),
         ];
         match ranges.into_iter().find(|(_, value, min, max)| value < min || value > max) {
             Some((name, _, min, max)) => Err(format!("{name} must be between {min} and {max}")),

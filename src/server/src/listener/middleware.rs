@@ -309,8 +309,8 @@ fn refuse(why: &str, headers: &HeaderMap) -> Response {
 /// Responds to requests for unknown services with an explanation, which the library's own response lacks.
 pub(crate) async fn not_served(request: Request) -> Response {
     if !is_grpc(request.headers()) {
-        let text = "this port serves etcd's API over gRPC and as JSON over HTTP, for example POST /v3/kv/range; \
-                     there is also GET /health, /livez, /readyz, /version and /metrics\n";
+        let text = "this port serves etcd's API over gRPC and, unless that is switched off, as JSON over HTTP, \
+                     for example POST /v3/kv/range; there is also GET /health, /livez, /readyz, /version and /metrics\n";
         return (StatusCode::NOT_FOUND, text).into_response();
     }
     if request.uri().path() == GET_REVOCATIONS {

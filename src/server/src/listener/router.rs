@@ -68,9 +68,12 @@ impl PortRouter {
         let streams = from_fn_with_state(Arc::clone(&service.queues), limit_streams);
         let routes = routes.add_service(health.grpc().max_decoding_message_size(MAX_QUERY_BYTES));
         let grpc = routes.into_axum_router().layer(streams).layer(from_fn(answer));
-        let grpc_and_json =
-            with_json(&grpc, service.settings.max_message_bytes(), &service.queues.translations);
-        let all_pages = health.with_http(grpc_and_json).fallback(not_served);
+        let api = if service.settings.json {
+            with_json(&grpc, service.settings.max_message_bytes(), &service.queues.translations)
+        } else {
+            grpc
+        };
+        let all_pages = health.with_http(api).fallback(not_served);
         Self(Arc::new(Services { policy, service, router: all_pages }))
     }
 

@@ -5,24 +5,19 @@
 //! Peers limit the rate of a member's calls, and the member's link shares that limit. So all waiting questions share one
 //! round of calls, and clients cannot raise the rate of the rounds.
 
-use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use consensusctl_client::proto::pb::control::control_service_client::ControlServiceClient;
 use consensusctl_client::proto::pb::control::{GetLeaseTimeRequest, GetLeaseTimeResponse, LeaseRenewal};
 use consensusctl_coordination::LeaseTimePoll;
 use consensusctl_core::NodeId;
 use consensusctl_kv::Renewal;
-use consensusctl_telemetry::SILENCE_TIMEOUT;
-use futures_util::future::{BoxFuture, FutureExt as _};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::Status;
-use tonic::transport::{Channel, Endpoint};
 
 use super::Handle;
+use super::peers::Peers;
 use crate::admission::queues::LEASE_QUESTIONS_PER_ROUND;
 use crate::api::errors::{CallKind, deadline_exceeded, node_error, stopped};
 
@@ -36,9 +31,6 @@ const CALL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// The size limit for a peer's response, in bytes. The response has one remaining time for each requested lease.
 const MAX_ANSWER_BYTES: usize = 16 * LEASE_QUESTIONS_PER_ROUND;
-
-/// A member, and one of its addresses.
-type Peer = (NodeId, String);
 
 /// A handle to the background task that asks peers how much time leases have left. The task ends when the handle is
 /// dropped.
@@ -57,7 +49,7 @@ impl LeaseClocks {
     /// Starts the task that asks the peers. Must be called within a tokio runtime.
     pub(super) fn start() -> Self {
         let (questions, waiting) = mpsc::channel(LEASE_QUESTIONS_PER_ROUND);
-        tokio::spawn(Peers::default().answer(waiting));
+        tokio::spawn(Poller::default().answer(waiting));
         Self { questions }
     }
 
@@ -90,17 +82,13 @@ pub(crate) async fn measure_leases(
     Ok(GetLeaseTimeResponse { remaining_ms })
 }
 
-/// The connections over which a node asks its peers for the remaining times of leases.
+/// The task that asks a node's peers for the remaining times of leases.
 #[derive(Default)]
-struct Peers(Mutex<BTreeMap<Peer, PeerConnection>>);
-
-struct PeerConnection {
-    channel: Channel,
-    /// Completes when the peer's certificate is no longer accepted.
-    distrusted: BoxFuture<'static, ()>,
+struct Poller {
+    peers: Peers,
 }
 
-impl Peers {
+impl Poller {
     /// Answers requests for the remaining time of leases until the channel closes.
     ///
     /// Requests are handled in batches, with one poll of the nodes per batch. A request is dropped without a reply if
@@ -128,9 +116,7 @@ impl Peers {
     async fn poll(&self, node: &Handle, questions: &[Question]) -> Vec<LeaseTimePoll> {
         let leader = node.status(false).await.ok().and_then(|status| status.replica.leader);
         let empty = LeaseTimePoll::new(node.fault_model(), &node.configuration(), leader);
-        self.channels().retain(|(id, _), connection| {
-            empty.deciders().contains(id) && connection.distrusted.as_mut().now_or_never().is_none()
-        });
+        self.peers.retain(empty.deciders());
         let renewals = questions.iter().map(|Question { renewal, .. }| LeaseRenewal {
             lease: renewal.lease,
             renewal: renewal.number,
@@ -161,48 +147,10 @@ impl Peers {
         if id == node.id() {
             return measure_leases(node, request).await.ok();
         }
-        let ask_at = |address| self.ask_peer(node, (id, address), request);
-        let answers: FuturesUnordered<_> = node.addresses_of(id).into_iter().map(ask_at).collect();
-        answers.filter_map(std::future::ready).next().await
-    }
-
-    async fn ask_peer(
-        &self,
-        node: &Handle,
-        peer: Peer,
-        request: &GetLeaseTimeRequest,
-    ) -> Option<GetLeaseTimeResponse> {
-        let mut client =
-            ControlServiceClient::new(self.channel(node, &peer)?).max_decoding_message_size(MAX_ANSWER_BYTES);
-        let answer = client.get_lease_time(request.clone()).await;
-        if answer.is_err() {
-            // This node's certificate may have changed.
-            self.channels().remove(&peer);
-        }
-        Some(answer.ok()?.into_inner())
-    }
-
-    fn channel(&self, node: &Handle, peer @ (id, address): &Peer) -> Option<Channel> {
-        let mut channels = self.channels();
-        if let Some(connection) = channels.get(peer) {
-            return Some(connection.channel.clone());
-        }
-        let endpoint = Endpoint::from_shared(format!("https://{address}")).ok()?;
-        let timeout = node.request_timeout();
-        let endpoint = endpoint
-            .connect_timeout(timeout)
-            .http2_keep_alive_interval(SILENCE_TIMEOUT)
-            .keep_alive_timeout(timeout);
-        let (endpoint, distrusted) = node.credentials().to_node(*id, endpoint).ok()?;
-        let channel = endpoint.connect_lazy();
-        channels.insert(
-            peer.clone(),
-            PeerConnection { channel: channel.clone(), distrusted: distrusted.boxed() },
-        );
-        Some(channel)
-    }
-
-    fn channels(&self) -> MutexGuard<'_, BTreeMap<Peer, PeerConnection>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.peers
+            .ask(node, id, |peer| async move {
+                peer.max_decoding_message_size(MAX_ANSWER_BYTES).get_lease_time(request.clone()).await
+            })
+            .await
     }
 }

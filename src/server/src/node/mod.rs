@@ -14,10 +14,13 @@ pub(crate) mod lease_time;
 mod leases;
 mod maintenance;
 pub(crate) mod membership;
+mod peers;
 mod problem_log;
+pub(crate) mod revocations;
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
@@ -108,6 +111,7 @@ impl Node {
             leads: Arc::clone(&leads),
         };
         let log_has_grown = Arc::clone(&observer.log_growth.has_grown);
+        let data_dir = config.data_dir.clone();
         let replica = node::Node::start_observed::<P>(config, Store::default(), Box::new(observer))?;
         let (leases, questions) = mpsc::channel(leases::MAX_QUESTIONS);
         let settings = watch::Sender::new(LocalSettings {
@@ -131,6 +135,7 @@ impl Node {
             journal: Mutex::default(),
             restarts: AtomicU64::default(),
             sockets: watch::Sender::default(),
+            data_dir,
         });
         let handle = Handle { node: replica.handle(), shared };
         // Next to the streams that it wakes.
@@ -265,6 +270,7 @@ struct Shared {
     journal: Mutex<Journal>,
     restarts: AtomicU64,
     sockets: watch::Sender<Sockets>,
+    data_dir: PathBuf,
 }
 
 impl Deref for Handle {
@@ -368,6 +374,7 @@ impl Handle {
             alarms: store.alarms.into_iter().chain(diverged).map(alarm_report).collect(),
             auth_enabled: store.needs_login,
             peer_port_is_open: self.etcd_mode().is_some_and(|mode| mode.peer_port_is_open),
+            shares_revocations: self.etcd_mode().is_none(),
             cluster_settings: store
                 .settings
                 .iter()

@@ -179,8 +179,8 @@ impl Remedy {
                 "replace the files in [pki] on the host of node {id}, which reads them by itself"
             )),
             Self::CertifyPeers => Fix::advise(
-                "unless only members can reach the port: restart each member with --peer-cert-file, --peer-key-file and \
-                 --peer-trusted-ca-file, and then each with https in its peer URLs",
+                "unless only members can reach the port: restart each member with --peer-cert-file and --peer-key-file, \
+                 and then each with --peer-trusted-ca-file and https in its peer URLs",
             ),
 
             Self::RaiseLimit(advice) => Fix::advise(advice),

@@ -255,7 +255,7 @@ fn missed_revocations(status: &ClusterStatus) -> Option<Finding> {
             other.revoked_in_lists > report.revoked_in_lists
                 || other.revoked.iter().any(|it| !own.contains(it))
         };
-        status.reports().filter(knows_more).count() > status.adversaries()
+        !report.shares_revocations && status.reports().filter(knows_more).count() > status.adversaries()
     };
     let nodes: Vec<NodeId> = status.reports().filter(misses).map(|report| report.id).collect();
     (!nodes.is_empty()).then_some(Finding::MissedRevocation { nodes })
