@@ -19,10 +19,10 @@ impl EtcdFlags {
             .map_err(|error| invalid(&error))?;
         let mut documents =
             documents.iter().filter(|document| !document.is_null() && !document.is_badvalue());
+        // A failed copy leaves such a file, and the defaults would serve an empty store.
+        let document = documents.next().ok_or_else(|| invalid(&"it has no settings"))?;
         let mut flags = Self::default();
-        if let Some(document) = documents.next() {
-            flags.read_document(document).map_err(|error| invalid(&error.message))?;
-        }
+        flags.read_document(document).map_err(|error| invalid(&error.message))?;
         if documents.next().is_some() {
             return Err(invalid(&"it has several documents; remove the `---` between them"));
         }

@@ -296,6 +296,7 @@ fn a_file_is_read_as_its_author_meant_it_or_refused() {
         assert_eq!(read(text).unwrap().text("data-dir"), "d", "{text:?}");
     }
     for (text, why) in [
+        ("# data-dir: d\n", "no settings"),
         ("data_dir: d", "resembles --data-dir"),
         ("name: a\n\u{feff}data-dir: d", "resembles --data-dir"),
         ("client-transport-security:\n\u{a0}\u{a0}client-cert-auth: true", "resembles --client-cert-auth"),
