@@ -80,7 +80,7 @@ pub use download::{Download, Sources};
 pub use error::Error;
 pub use etcd::node::{NodeClient, NodeWatch};
 pub use lock::HeldLock;
-pub use login::{hash_password, sign_token, unix_seconds};
+pub use login::{hash_password, hash_password_with_salt, is_imported_password, sign_token, unix_seconds};
 pub use options::{Consistency, Options, User};
 pub use quorum::maintenance::{Maintenance, MemberRequest};
 pub use quorum::{

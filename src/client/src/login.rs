@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use consensusctl_core::{NodeId, Scheme, SecretKey};
-use consensusctl_kv::{Challenge, Credential, KeyDerivation, Password, Token};
+use consensusctl_kv::{Challenge, Credential, KeyDerivation, Password, StoredPassword, Token};
 use tonic::metadata::{Ascii, MetadataValue};
 
 use crate::options::User;
@@ -122,13 +122,33 @@ pub async fn sign_token(
 /// # Panics
 /// If the runtime is shutting down.
 pub async fn hash_password(password: String) -> Password {
+    hash_password_with_salt(password, rand::random()).await
+}
+
+/// Does what [`hash_password`] does, with a salt that the user already has.
+///
+/// # Panics
+/// If the runtime is shutting down.
+pub async fn hash_password_with_salt(password: String, salt: [u8; 16]) -> Password {
     let hash = move || {
         let unknown = || format!("{:x}", rand::random::<u128>());
-        let salt = rand::random();
         let password = if password.is_empty() { unknown() } else { password };
         Password::new(salt, &key_of_password(password, &salt))
     };
     tokio::task::spawn_blocking(hash).await.expect("the runtime is running")
+}
+
+/// Whether `stored` comes from etcd's hash of `password`.
+///
+/// # Panics
+/// If the runtime is shutting down.
+pub async fn is_imported_password(password: String, stored: StoredPassword) -> bool {
+    let StoredPassword::Bcrypt { password: stored, cost } = stored else { return false };
+    let check = move || {
+        let key = key_of_bcrypt_password(password, stored.salt, cost);
+        key.is_some_and(|key| Password::new(stored.salt, &key) == stored)
+    };
+    tokio::task::spawn_blocking(check).await.expect("the runtime is running")
 }
 
 /// The time in seconds since 1970.

@@ -118,7 +118,13 @@ impl Client {
 
     /// Gets a new token, unless auth is disabled.
     async fn get_token(&self, user: &User) -> Result<(), Error> {
-        let challenge = match self.auth(AuthOp::Challenge(user.name.clone())).await {
+        let ask = || self.auth(AuthOp::Challenge(user.name.clone()));
+        let mut answer = ask().await;
+        if let Ok(AuthResult::BcryptChallenge(..)) = answer {
+            self.replace_imported_password(user).await?;
+            answer = ask().await;
+        }
+        let challenge = match answer {
             Ok(result) => result
                 .challenge()
                 .ok_or_else(|| Error::Unknown { message: format!("unexpected answer: {result:?}") })?,
@@ -132,6 +138,16 @@ impl Client {
             }) => Err(Error::refused(&endpoint, KvError::AuthFailed)),
             checked => checked.map(|_| self.use_token(Some(&token))),
         }
+    }
+
+    /// Shows a node the password of a user who was imported from etcd, so that the node replaces the user's key.
+    ///
+    /// A BFT client does nothing, because it trusts no single replica with a password.
+    pub async fn replace_imported_password(&self, user: &User) -> Result<(), Error> {
+        if let ClientKind::AnyNode(_) = &*self.0 {
+            self.acting_for(None).maintenance().await?.authenticate(Some(user)).await?;
+        }
+        Ok(())
     }
 
     fn use_token(&self, token: Option<&Token>) {

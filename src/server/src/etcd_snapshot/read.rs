@@ -171,7 +171,6 @@ impl<F: Read + Seek> Database<F> {
 
     fn read_users(&mut self, auth: &mut Auth) -> io::Result<()> {
         let mut locked_out = Vec::new();
-        let mut exposed = Vec::new();
         let mut too_long = Vec::new();
         for (name, value) in self.entries(schema::USERS)? {
             let name = text(&name)?;
@@ -187,18 +186,11 @@ impl<F: Read + Seek> Database<F> {
             if name.len() > MAX_NAME_BYTES {
                 too_long.push(one_line(&name));
             }
-            if user.password.starts_with(b"$2") && matches!(password, StoredPassword::Bcrypt { .. }) {
-                exposed.push(name.clone());
-            }
             auth.users.insert(name, UserAccount { password, roles: user.roles.into_iter().collect() });
         }
         self.note(
             "these users need a new password, because their hashes are invalid or too costly",
             &locked_out,
-        );
-        self.note(
-            "whoever has etcd's snapshot can log in as these users until their passwords are changed",
-            &exposed,
         );
         self.note("these users cannot log in, because their names are too long", &too_long);
         Ok(())

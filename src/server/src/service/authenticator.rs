@@ -8,26 +8,30 @@
 //! 2. Whatever tests a password, or a token that the port has not seen, waits in the
 //!    [login throttle](crate::admission::logins). On a node, no holder of a permit waits for the cluster.
 //! 3. A token that has become invalid is admitted for about [`RECHECK`] longer, whatever its calls do.
+//!
+//! The authenticator also keeps out whoever has the snapshot from which a user was imported: see [`ImportedPasswords`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use consensusctl_client::proto::pb::etcdserverpb::ResponseHeader;
 use consensusctl_client::proto::{Bearer, MAX_NAME_BYTES};
-use consensusctl_client::{User, sign_token, unix_seconds};
+use consensusctl_client::{User, hash_password_with_salt, sign_token, unix_seconds};
 use consensusctl_coordination::Freshness;
-use consensusctl_kv::{Action, AuthOp, AuthResponse, KvError, Op, Response};
+use consensusctl_kv::{
+    Action, AuthOp, AuthResponse, AuthResult, Challenge, Command, KeyDerivation, KvError, Op, ROOT, Response,
+};
 use tokio::time::Instant;
 use tonic::Status;
 
 use crate::admission::logins::LoginPause;
 use crate::admission::queues::Queues;
 use crate::api::claim::UserClaim;
-use crate::api::errors::{ExecuteResult, mismatch, store_error, store_error_of};
+use crate::api::errors::{ExecuteResult, client_error, mismatch, store_error, store_error_of};
 use crate::api::flow::Flow;
 use crate::upstream::identity::UserIdentity;
 use crate::upstream::read_points::RECHECK;
-use crate::upstream::{RequestTicket, Upstream};
+use crate::upstream::{ImportedPasswords, RequestTicket, Upstream};
 
 /// The maximum number of auth tokens in a port's cache. The limit applies separately to valid and invalid tokens.
 const MAX_TOKENS: usize = 16_384;
@@ -220,8 +224,32 @@ impl Authenticator {
             .await?
     }
 
-    /// Asks the store whether it accepts an identity.
+    /// Checks the identity of a token.
     async fn verify(&self, identity: UserIdentity) -> Result<TokenStatus, Status> {
+        if let ImportedPasswords::Replace = self.upstream.imported_passwords()
+            && let Some(name) = identity.user()
+            && self.has_imported_password(name).await?
+        {
+            return Ok(TokenStatus::Refuted);
+        }
+        self.ask_store(identity).await
+    }
+
+    /// Whether auth is enabled, and the key of this user follows from etcd's snapshot.
+    async fn has_imported_password(&self, name: &str) -> Result<bool, Status> {
+        let op = Op::Auth(AuthOp::Challenge(name.to_owned()));
+        match self.upstream.read_nearest(op, RequestTicket::default()).await {
+            Ok((response, _)) => Ok(matches!(
+                response,
+                Response::Auth(AuthResponse { result: AuthResult::BcryptChallenge(..), .. })
+            )),
+            Err(status) if store_error_of(&status) == Some(KvError::AuthNotEnabled) => Ok(false),
+            Err(status) => Err(status),
+        }
+    }
+
+    /// Asks the store whether it accepts an identity.
+    async fn ask_store(&self, identity: UserIdentity) -> Result<TokenStatus, Status> {
         let op = Op::Auth(AuthOp::Check(Action::LogIn));
         match self.upstream.read_nearest(op, RequestTicket::unqueued(identity.clone())).await {
             Ok(_) => Ok(TokenStatus::Valid(identity)),
@@ -239,15 +267,14 @@ impl Authenticator {
         lifetime: u64,
         flow: Option<&Flow>,
     ) -> Result<(String, ResponseHeader), Status> {
-        let (response, header) = self.challenge(user.name.clone(), flow).await?;
-        let Response::Auth(AuthResponse { revision, result }) = &response else {
-            return Err(mismatch(&response));
-        };
-        let challenge = result.challenge().ok_or_else(|| mismatch(&response))?;
-        let header = header.at(*revision);
+        let (mut challenge, mut header) = self.parsed_challenge(&user.name, flow).await?;
         // An imported user may have the empty password.
         if user.password.is_empty() {
             return Err(store_error(KvError::AuthFailed));
+        }
+        if let (_, KeyDerivation::Bcrypt { .. }) = challenge {
+            Box::pin(self.replace_imported_password(user.clone(), challenge, flow)).await?;
+            (challenge, header) = self.parsed_challenge(&user.name, flow).await?;
         }
         let this = Arc::clone(self);
         let check = async move {
@@ -264,6 +291,57 @@ impl Authenticator {
             .run(flow, check, |token| matches!(token, Ok(None)).then_some(LoginPause::Failure))
             .await??;
         Ok((token.ok_or_else(|| store_error(KvError::AuthFailed))?, header))
+    }
+
+    /// Gives an imported user a key that follows only from the password, if that is right.
+    ///
+    /// A wrong password is no error here: a concurrent login may have replaced the key already.
+    async fn replace_imported_password(
+        self: &Arc<Self>,
+        user: User,
+        challenge: (Challenge, KeyDerivation),
+        flow: Option<&Flow>,
+    ) -> Result<(), Status> {
+        /// For how many seconds the token is valid with which the password is tested.
+        const TEST_LIFETIME: u64 = 3600;
+        match self.upstream.imported_passwords() {
+            ImportedPasswords::Replace => {}
+            ImportedPasswords::Forward(client) => {
+                let client = client.clone();
+                let forward = async move { client.replace_imported_password(&user).await };
+                let pause = |done: &Result<_, _>| done.is_err().then_some(LoginPause::Failure);
+                return self.queues.logins.run(flow, forward, pause).await?.map_err(client_error);
+            }
+            ImportedPasswords::Keep => return Ok(()),
+        }
+        let name = user.name.clone();
+        let this = Arc::clone(self);
+        let check = async move {
+            // With the old salt, concurrent logins derive the same key, and so keep each other's tokens valid.
+            let password = hash_password_with_salt(user.password.clone(), challenge.0.salt).await;
+            let bearer = Bearer::Token(sign_token(user, challenge, TEST_LIFETIME).await);
+            let verdict =
+                this.ask_store(this.upstream.identity_of_bearer(bearer).unwrap_or_default()).await?;
+            Ok::<_, Status>(matches!(verdict, TokenStatus::Valid(_)).then_some(password))
+        };
+        let pause = |password: &Result<_, _>| matches!(password, Ok(None)).then_some(LoginPause::Failure);
+        let Some(password) = self.queues.logins.run(flow, check, pause).await?? else { return Ok(()) };
+        let command = Command { session: None, op: Op::Auth(AuthOp::SetPassword { name, password }) };
+        let root = self.upstream.identity_of_certificate(ROOT.to_owned());
+        self.upstream.execute(command, RequestTicket::unqueued(root)).await.map(drop)
+    }
+
+    /// The [challenge](Self::challenge) for the user `name`, with the header for the response.
+    async fn parsed_challenge(
+        &self,
+        name: &str,
+        flow: Option<&Flow>,
+    ) -> Result<((Challenge, KeyDerivation), ResponseHeader), Status> {
+        let (response, header) = self.challenge(name.to_owned(), flow).await?;
+        let Response::Auth(AuthResponse { revision, result }) = &response else {
+            return Err(mismatch(&response));
+        };
+        Ok((result.challenge().ok_or_else(|| mismatch(&response))?, header.at(*revision)))
     }
 
     /// Returns the login challenge for the user `name`: the data that a client needs, besides the password, to create a

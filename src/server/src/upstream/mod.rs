@@ -24,9 +24,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use consensusctl_client::WatchEnd;
 use consensusctl_client::proto::pb::etcdserverpb as pb;
 use consensusctl_client::proto::{Bearer, Header};
+use consensusctl_client::{Client, WatchEnd};
 use consensusctl_coordination::{Availability, Freshness};
 use consensusctl_core::transport::Subject;
 use consensusctl_kv::{Action, Alarm, Changes, Command, KeyRange, Op, Renewal};
@@ -50,6 +50,18 @@ pub(crate) type PastChanges = Pin<Box<dyn Future<Output = Result<Result<Changes,
 
 /// A future that completes when a subscriber has caught up with the store's changes. Returned by `Upstream::sync`.
 pub(crate) type Synced = Pin<Box<dyn Future<Output = Result<(), Status>> + Send>>;
+
+/// What a server does about a password from etcd's snapshot, whose key anyone with that snapshot can derive.
+pub(crate) enum ImportedPasswords<'a> {
+    /// It refuses tokens with that key, and replaces the key when the user shows the password. This takes a node that
+    /// the cluster trusts to act as root.
+    Replace,
+    /// It leaves that to a node, which it reaches with this client.
+    Forward(&'a Client),
+    /// It can do nothing, because the cluster trusts no single replica. A restore into such a cluster brings no such
+    /// passwords.
+    Keep,
+}
 
 /// Signs the summary of a read's result, such as its digest, so that a BFT client can compare the results of several
 /// replicas.
@@ -192,6 +204,9 @@ pub(crate) trait Upstream: Send + Sync {
     /// Returns the identity under which this server acts for the sender of a token. The token is not verified yet.
     /// Returns `None` if the token is not meant for this server.
     fn identity_of_bearer(&self, bearer: Bearer) -> Option<UserIdentity>;
+
+    /// What this server does about passwords from etcd's snapshot.
+    fn imported_passwords(&self) -> ImportedPasswords<'_>;
 
     /// Whether auth is enabled, as far as is known without asking the cluster.
     fn needs_login(&self) -> bool;

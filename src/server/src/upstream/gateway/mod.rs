@@ -45,7 +45,7 @@ use super::identity::UserIdentity;
 use super::maintenance::MaintenanceOps;
 use super::no_space::SpaceAlarm;
 use super::read_points::ReadPoints;
-use super::{CallerAccess, PastChanges, RequestTicket, SummarySigner, Synced, Upstream};
+use super::{CallerAccess, ImportedPasswords, PastChanges, RequestTicket, SummarySigner, Synced, Upstream};
 use crate::admission::logins::LoginPause;
 use crate::admission::queues::Queues;
 use crate::api::errors::{ExecuteResult, client_error, store_error_of};
@@ -231,6 +231,10 @@ impl Upstream for GatewayUpstream {
             client: Some(Arc::new(config.client.acting_for(Some(&token)))),
             is_read_only: false,
         })
+    }
+
+    fn imported_passwords(&self) -> ImportedPasswords<'_> {
+        ImportedPasswords::Forward(&self.forwarder.config.client)
     }
 
     fn needs_login(&self) -> bool {

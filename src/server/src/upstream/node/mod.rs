@@ -34,7 +34,7 @@ use super::identity::UserIdentity;
 use super::maintenance::MaintenanceOps;
 use super::no_space::SpaceAlarm;
 use super::read_points::{ReadPointSource, ReadPoints};
-use super::{CallerAccess, PastChanges, RequestTicket, SummarySigner, Synced, Upstream};
+use super::{CallerAccess, ImportedPasswords, PastChanges, RequestTicket, SummarySigner, Synced, Upstream};
 use crate::admission::fair_queue::Permit;
 use crate::admission::queues::Queues;
 use crate::api::errors::{ExecuteResult, node_error};
@@ -220,6 +220,10 @@ impl Upstream for NodeUpstream {
             client: None,
             is_read_only,
         })
+    }
+
+    fn imported_passwords(&self) -> ImportedPasswords<'_> {
+        if self.trusts_members() { ImportedPasswords::Replace } else { ImportedPasswords::Keep }
     }
 
     fn store_usage(&self) -> Vec<(Limit, Usage)> {
