@@ -128,9 +128,11 @@ fn each_command_of_a_batch_counts() {
 #[test]
 fn raft_is_compared_with_etcd_and_with_a_server_that_only_answers() {
     let temp = tempfile::tempdir().unwrap();
-    let args = ["bench", "mixed", "--compare", "etcd,echo,/no/such/etcd", "--rounds", "1", "--keys", "20"];
+    run(temp.path(), &["bench", "mixed", "--compare", "/no/such/etcd"])
+        .fails(1, "error: /no/such/etcd is not installed\nhint: …");
+    let systems = if is_installed("etcd", "etcd-server") { "etcd,echo" } else { "echo" };
+    let args = ["bench", "mixed", "--compare", systems, "--rounds", "1", "--keys", "20"];
     let output = run(temp.path(), &[&args[..], BRIEF].concat()).ok();
-    assert!(output.stderr.contains("/no/such/etcd is not installed, so it is left out"), "{}", output.stderr);
     let results = output.json();
     let measurements = results["measurements"].as_array().unwrap();
     measurements.iter().for_each(assert_sound);

@@ -68,7 +68,7 @@ fn idle_connections_leave_enough_descriptors_for_the_log() {
     let value = "v".repeat(1_200_000);
     for round in 0..10 {
         let mut put =
-            lab.command(&["kv", "put", "a", "@-", "--timeout", "60s"]).stdin(Stdio::piped()).spawn().unwrap();
+            lab.command(&["kv", "put", "a", "--timeout", "60s"]).stdin(Stdio::piped()).spawn().unwrap();
         put.stdin.take().unwrap().write_all(format!("{round}{value}").as_bytes()).unwrap();
         assert!(put.wait().unwrap().success());
     }
@@ -327,12 +327,11 @@ fn a_warning_says_that_other_hosts_can_reach_the_cluster() {
 }
 
 #[test]
-fn a_value_from_a_file_or_standard_input_may_be_longer_than_an_argument() {
+fn a_value_from_standard_input_may_be_longer_than_an_argument() {
     let lab = Lab::up(3, Mode::InProcess);
     let value = vec![b'v'; 1 << 20];
     std::fs::write(lab.dir.path().join("value"), &value).unwrap();
-    shell(&lab, "$0 kv put file @value && $0 kv put typed < value && $0 kv put handle @@me").ok();
-    assert_eq!(lab.get("file").len(), value.len());
+    shell(&lab, "$0 kv put text @value && $0 kv put typed < value").ok();
     assert_eq!(lab.get("typed").len(), value.len());
-    assert_eq!(lab.get("handle"), "@me");
+    assert_eq!(lab.get("text"), "@value");
 }

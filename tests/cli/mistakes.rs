@@ -59,19 +59,18 @@ fn a_cluster_that_is_refused_leaves_nothing_behind() {
 fn a_second_up_changes_nothing_and_says_so() {
     let lab = Lab::up(3, Mode::Processes);
     let before = lab.pids();
-    let unchanged = |ignored: &str| {
-        format!(
-            "the cluster lab is already up; nothing was changed\n\
-             warning: {ignored} had no effect, because the cluster is running: take it down first\n\
-             a cluster of 3 nodes tolerates 1 fault (a minority of the nodes may crash)\n"
-        )
-    };
+    let unchanged = "the cluster lab is already up; nothing was changed\n\
+                     warning: --config had no effect, because the cluster is running: take it down first\n\
+                     a cluster of 3 nodes tolerates 1 fault (a minority of the nodes may crash)\n";
     // On a loaded machine, a warning may follow that a node did not answer in time.
-    let again = lab.start().ok().stderr;
-    assert!(again.starts_with(&unchanged("--config")), "{again}");
-    // The cluster already has this protocol.
-    let again = lab.start_with(&["--fresh", "--protocol", "raft"]).ok().stderr;
-    assert!(again.starts_with(&unchanged("--config, --fresh")), "{again}");
+    let again = lab.start_with(&["--protocol", "raft"]).ok().stderr;
+    assert!(again.starts_with(unchanged), "{again}");
+    lab.run(&["cluster", "up", "--name", "lab", "--nodes", "3"]).ok();
+    lab.run(&["cluster", "up", "--name", "lab", "--nodes", "4", "--fresh"]).fails(
+        1,
+        "error: the cluster lab is running, so --nodes, --fresh cannot take effect; nothing was changed\n\
+         hint: take it down first: consensusctl cluster down …",
+    );
     assert_eq!(lab.pids(), before);
 }
 

@@ -202,9 +202,26 @@ fn a_backup_is_verified_with_only_the_bootstrap_members() {
     let mut forged = fs::File::create(path("forged")).unwrap();
     write_backup(&state.origin, &*state.state.snapshot(), &mut forged).unwrap();
     verify(&path("forged")).fails(1, "error: the backup is not signed\nhint: …");
+    // A restore finds the keys in the cluster that was saved, or in its configuration with a new id.
+    fs::copy(&bootstrap, path("new.toml")).unwrap();
+    lab.run(&["cluster", "new", "--replace-id", &path("new.toml")]).ok();
+    let is_refused = |error: &str| {
+        let expected = format!("error: {error}; nothing was restored\nhint: …--unverified");
+        lab.run(&["backup", "restore", &path("forged"), "--name", "new"]).fails(1, &expected);
+        let on_host = ["--config", &path("new.toml"), "--id", "1", "--state-dir", &path("elsewhere")];
+        lab.run(&[&["backup", "restore", &path("forged")], &on_host[..]].concat()).fails(1, &expected);
+    };
+    is_refused("the backup is not signed");
     write_attestation(&read(&second).attestation.unwrap(), &mut forged).unwrap();
     verify(&path("forged"))
         .fails(1, "error: the backup has 0 valid signatures, but needs 2: it may be forged");
+    is_refused("the backup has 0 valid signatures, …");
+    let port = free_port();
+    let new = ["--nodes", "1", "--in-process", "--port", &port];
+    for (file, choice) in [(&first, &["--signed-by", &bootstrap][..]), (&path("forged"), &["--unverified"])] {
+        lab.run(&[&["backup", "restore", file, "--name", "new"], choice, &new].concat()).ok();
+        lab.run(&["cluster", "down", "--wipe", "--name", "new"]).ok();
+    }
 }
 
 /// Restores backups that a version with snapshot format 7 has saved. The digest of the PBFT backup is signed by the

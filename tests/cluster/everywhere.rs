@@ -390,15 +390,60 @@ fn every_subcommand_works_on_pbft_hosts() {
     run_every_subcommand(Site::hosts("pbft", &["--laboratory"]));
 }
 
+const AMBIGUOUS: &str = "error: this could mean the cluster of ./cluster.toml, or raft on this machine; nothing was changed\n\
+                         hint: choose with --config cluster.toml or --cluster raft, …";
+
+/// Command lines for the commands that the scripts above lack.
+const FURTHER_LINES: &str = "\
+gateway --listen 127.0.0.1:0
+ui --no-open
+export --to-etcd 127.0.0.1:1
+evidence show 1
+evidence verify 1
+member add 2=127.0.0.1:1
+member replace 1 2=127.0.0.1:1
+member move 1 127.0.0.1:1
+member recover 1";
+
+/// The commands that create a cluster or a node, or that only read a file, and so choose among no clusters. `top` fails
+/// earlier without a terminal.
+const WITHOUT_A_CHOICE: &str = "import, etcd, node, backup restore, backup verify, top";
+
 #[test]
-fn options_override_variables_which_override_a_local_cluster_and_then_the_file() {
+fn no_command_picks_one_of_two_plausible_clusters() {
+    let site = Site::new("raft");
+    add_input_files(&site);
+    site.ok(&format!("cluster new cluster.toml --name real --member {}", site.lab.address(2)));
+    site.ok(&format!("cluster up --nodes 1 --in-process --port {}", site.lab.ports[0]));
+    let scripts = [EVERYWHERE, UNDER_BFT, MEMBERS, NEED_A_SUPERVISOR, STOPPED, FURTHER_LINES];
+    let lines: Vec<&str> =
+        scripts.into_iter().flat_map(str::lines).map(|line| line.split(" => ").next().unwrap()).collect();
+    let exempt: Vec<&str> = WITHOUT_A_CHOICE.split(", ").chain(WITHOUT_A_CLUSTER.split(", ")).collect();
+    let names = command_names();
+    let mut wrong = Vec::new();
+    for name in &names {
+        let is_group = names.iter().any(|other| other != name && other.starts_with(name));
+        if is_group || exempt.iter().any(|exempt| name.starts_with(&format!("{exempt} "))) {
+            continue;
+        }
+        let line = lines.iter().find(|line| format!("{line} ").starts_with(name));
+        let output = site.run(line.unwrap_or_else(|| panic!("there is no command line for {name}")));
+        if output.code != 2 || !output.stderr.starts_with(AMBIGUOUS.lines().next().unwrap()) {
+            wrong.push((name, output));
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+    site.ok("cluster down --cluster raft");
+}
+
+#[test]
+fn options_override_variables_which_choose_between_a_local_cluster_and_the_file() {
     let mut site = Site::hosts("raft", &[]);
     site.ok("kv put where hosts");
     site.run("partition 1")
         .fails(1, "error: faults are not allowed on nodes …; nothing was changed\nhint: …");
     site.ok(&format!("cluster up --nodes 1 --port {}", site.lab.ports[5]));
-    let put = site.run("kv put where local --timeout 60s").ok();
-    assert!(put.stderr.starts_with("warning: ./cluster.toml is ignored"), "{put:#?}");
+    site.ok("kv put where local --cluster raft");
     for variable in
         [("CONSENSUSCTL_CONFIG", "cluster.toml".to_owned()), ("CONSENSUSCTL_ENDPOINTS", site.lab.address(1))]
     {
@@ -411,9 +456,12 @@ fn options_override_variables_which_override_a_local_cluster_and_then_the_file()
     site.lab.environment.clear();
     site.run("sim --endpoints a:1").fails(2, "error: --endpoints has no effect: …");
 
+    site.ok("cluster down --cluster raft");
+    assert_eq!(site.ok("kv get where"), "hosts\n");
     site.nodes.clear();
-    site.ok("cluster down");
-    site.run("wal clean").fails(2, "error: this could also mean …\nhint: …");
+    for line in STOPPED.lines() {
+        site.run(line.split(" => ").next().unwrap()).fails(2, AMBIGUOUS);
+    }
     site.ok("wal clean --cluster raft");
     assert!(site.lab.node_dir(1).join("identity").exists(), "the data of the file's cluster was removed");
 }

@@ -52,8 +52,8 @@ fn a_lock_has_one_holder_at_a_time_and_returns_the_exit_code() {
     }
 }
 
-/// A running `kv lock` command. While it holds the lock, it runs a script that waits for a worker process. The worker
-/// ignores SIGTERM.
+/// A running `kv lock` command. While it holds the lock, it runs a script that starts a worker process. The worker
+/// ignores SIGTERM, and on Linux is a daemon: an orphan in a session of its own.
 struct Holder {
     command: Running,
     worker: ProcessId,
@@ -65,7 +65,12 @@ impl Holder {
     fn start(lab: &Lab, name: &str, ttl: &str) -> Self {
         let file = lab.dir.path().join(name);
         let worker = r#"trap "" TERM; echo $$ $ETCD_LOCK_KEY $ETCD_LOCK_REV >$0; exec sleep 120"#;
-        let script = format!("sh -c '{worker}' {}; true", file.display());
+        let worker = format!("sh -c '{worker}' {}", file.display());
+        let script = if cfg!(target_os = "linux") {
+            format!("(setsid {worker} &); sleep 120")
+        } else {
+            format!("{worker}; true")
+        };
         let command = lab.command(&["kv", "lock", name, "--ttl", ttl, "--", "sh", "-c", &script]).spawn();
         let command = Running(command.unwrap_or_else(|error| panic!("{error}")));
         let (worker, key, revision) = eventually("the worker runs", || {
@@ -106,6 +111,24 @@ async fn no_process_of_a_job_outlives_its_lock() {
         let left = lab.run(&["kv", "get", "", "--prefix", "--keys-only"]).ok().stdout;
         assert_eq!(left.trim(), killed.key, "the other locks are free");
     }
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_job_ends_with_its_program_and_with_its_guard() {
+    let lab = Lab::up(1, Mode::InProcess);
+    let file = lab.dir.path().join("pid");
+    let leaves_a_daemon = format!("setsid sleep 120 >/dev/null 2>&1 & echo $! >{}", file.display());
+    lab.run(&["kv", "lock", "a", "--", "sh", "-c", &leaves_a_daemon]).ok();
+    let daemon = fs::read_to_string(file).unwrap().trim().parse().unwrap();
+    assert_eq!(ProcessId::of(daemon), None);
+
+    let holder = Holder::start(&lab, "b", "1h");
+    let children = Command::new("pgrep").args(["-P", &holder.command.0.id().to_string()]).output().unwrap();
+    signal(String::from_utf8(children.stdout).unwrap().trim().parse().unwrap(), "KILL");
+    assert_eq!(holder.exit_code(), Some(137));
+    lab.run(&["kv", "lock", "b", "--", "/no/such/program"]).fails(1, "error: cannot run /no/such/program: …");
+    assert_eq!(lab.run(&["kv", "lease", "list"]).ok().stdout, "");
 }
 
 #[test]

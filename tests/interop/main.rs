@@ -8,6 +8,7 @@ mod certificates;
 mod clients;
 mod compare_with_etcd;
 mod etcdctl;
+mod migration;
 mod patroni;
 mod playground;
 mod procedures;

@@ -170,7 +170,7 @@ async fn dispatch(cli: Cli, program: Program, output: &mut Output) -> CliResult 
     let _ = signal(SignalKind::from_raw(Signal::SIGXFSZ as i32));
     raise_descriptor_limit();
     forbid_core_dumps();
-    let mut context = CliContext::new(&cli.global, program, output)?;
+    let mut context = CliContext::new(&cli.global, cli.command.reach(), program, output)?;
     for refusal in cli.command.refusals() {
         context.select.refuse(*refusal)?;
     }
@@ -185,6 +185,7 @@ async fn dispatch(cli: Cli, program: Program, output: &mut Output) -> CliResult 
         Command::Etcd(args) => node::etcd::run(&mut context, &args).await,
         Command::Supervisor { boot } => supervisor::run(boot, program).await,
         Command::SupervisedNode { node } => supervisor::run_node(&mut context, node).await,
+        Command::LockGuard(args) => kv::lock::guard::run(&args).await,
         Command::Keys(command) => keys::run(&mut context, &command).await,
         Command::Version => upgrade::version(&mut context),
         Command::User(args) => users::user(&mut context, args).await,

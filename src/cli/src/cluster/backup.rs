@@ -22,6 +22,7 @@ use tempfile::NamedTempFile;
 
 use super::launch::{NewClusterArgs, write_new, write_temporary};
 use super::node::NodeFiles;
+use super::provenance::{ProvenanceArgs, refuse_missing_checksum};
 use crate::kv::connect::ConnectArgs;
 use crate::kv::failure::{KvFailure, explained};
 use crate::shell::files::{self, NewFile};
@@ -73,6 +74,8 @@ pub(crate) enum BackupCommand {
         node: NodeFiles,
         #[command(flatten)]
         bump: RevisionBump,
+        #[command(flatten)]
+        provenance: ProvenanceArgs,
         /// Disable auth in the new cluster, for example to reset root's password
         #[arg(long)]
         disable_auth: bool,
@@ -96,6 +99,7 @@ pub(crate) async fn run(context: &mut CliContext<'_>, command: BackupCommand) ->
         BackupCommand::Verify { file } => {
             let config = context.select.config.as_deref().map(ClusterConfig::load).transpose()?;
             let backup = read_backup((*files::stored(&file)?).as_ref(), |input| context.out.reading(input))?;
+            refuse_missing_checksum(&backup)?;
             let signers = config.map(|config| check_attestation(&config, &backup)).transpose()?;
             for warning in backup.warnings() {
                 context.out.warn(&warning);
@@ -107,7 +111,7 @@ pub(crate) async fn run(context: &mut CliContext<'_>, command: BackupCommand) ->
             }
             describe(context, "", &file, &backup, &signers.unwrap_or_default())
         }
-        BackupCommand::Restore { new, node, bump, disable_auth, anew, file } => {
+        BackupCommand::Restore { new, node, bump, provenance, disable_auth, anew, file } => {
             let host = if let Some(file) = &context.select.config {
                 new.refuse()?;
                 let config = ClusterConfig::load(file)?;
@@ -117,7 +121,10 @@ pub(crate) async fn run(context: &mut CliContext<'_>, command: BackupCommand) ->
             } else {
                 return Err(CliError::usage("--id, --data-dir, --certificate and --key need --config"));
             };
-            let (file, protocol) = prepare(context, &file, anew, disable_auth)?;
+            let file = files::stored(&file)?;
+            let backup =
+                provenance.read(context, (*file).as_ref(), host.as_ref().map(|(_, config)| config))?;
+            let (file, protocol) = prepare(context, file, backup, anew, disable_auth)?;
             let bump = if anew { RevisionBump::NONE } else { bump };
             let file = (*file).as_ref();
             bump.warning().inspect(|text| context.out.warn(text));
@@ -135,16 +142,15 @@ pub(crate) async fn run(context: &mut CliContext<'_>, command: BackupCommand) ->
     }
 }
 
-/// Reads a backup, drops its history if `anew`, and disables auth if `disable_auth`. Returns the resulting file, and
-/// the protocol that the backup comes from.
+/// Drops the history of the `backup` in `file` if `anew`, and disables auth if `disable_auth`. Returns the resulting
+/// file, and the protocol that the backup comes from.
 fn prepare(
     context: &mut CliContext<'_>,
-    file: &Path,
+    mut file: Box<dyn AsRef<Path>>,
+    backup: Backup<Store>,
     anew: bool,
     disable_auth: bool,
 ) -> CliResult<(Box<dyn AsRef<Path>>, String)> {
-    let mut file = files::stored(file)?;
-    let backup = read_backup((*file).as_ref(), |input| context.out.reading(input))?;
     for warning in backup.warnings() {
         context.out.warn(&warning);
     }
@@ -189,11 +195,6 @@ async fn save(
     bar.finish_and_clear();
     let backup = explained(saved.map_err(KvFailure::of_read), connector).await?;
     new.finish()?;
-    if connector.counts_votes() && backup.attestation.is_none() {
-        context.out.warn(
-            "too few nodes have signed the backup in time, so it cannot be proved later that it is genuine",
-        );
-    }
     let signers =
         backup.attestation.iter().flat_map(|attestation| attestation.signatures.keys()).copied().collect();
     describe(context, "saved ", file, &backup, &signers)
@@ -258,6 +259,10 @@ async fn download(
         Some(state) => collect_attestation(connector, state, timeout).await,
         None => None,
     };
+    if connector.counts_votes() && attestation.is_none() {
+        let unsigned = CliError::failed("too few nodes have signed the backup in time; nothing was saved");
+        return Ok(Err(unsigned.hint("raise --timeout; or save the state of one node with --from").into()));
+    }
     let mut failure = CliError::unreachable("no node has the state").into();
     while let Some(source) = sources.next().await {
         let fetched = match source {

@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use crate::kv::failure::explained;
 use crate::security::users::AuthArgs;
-use crate::{CliContext, CliError, CliResult};
+use crate::{CliContext, CliError, CliResult, Exit};
 
 #[derive(Subcommand, Clone, Debug)]
 #[command(after_help = "\
@@ -111,11 +111,18 @@ async fn show(context: &mut CliContext<'_>) -> CliResult {
         return Err(CliError::unreachable(&status.headline)
             .hint(format!("find the cause and its fix with: {}", cluster.command("doctor"))));
     }
-    for node in status.nodes.iter().filter(|node| !node.reachable) {
-        context.out.warn(&format!("node {} does not answer, so its settings are unknown", node.id));
-    }
+    let silent: Vec<NodeId> =
+        status.nodes.iter().filter(|node| !node.reachable).map(|node| node.id).collect();
+    let completeness = if silent.is_empty() {
+        Ok(())
+    } else {
+        Err(CliError::new(
+            Exit::Partial,
+            format!("no answer from {}: the settings there are unknown", node_list(&silent)),
+        ))
+    };
     if context.out.is_json() {
-        return context.out.document(&rows);
+        return context.out.document(&rows).and(completeness);
     }
     let cells = |Row { setting, value, source, nodes }| {
         let source = if nodes.len() == answering {
@@ -125,7 +132,10 @@ async fn show(context: &mut CliContext<'_>) -> CliResult {
         };
         vec![setting.to_owned(), value, source]
     };
-    context.out.table(&["setting", "value", "source"], rows.into_iter().map(cells).collect())
+    context
+        .out
+        .table(&["setting", "value", "source"], rows.into_iter().map(cells).collect())
+        .and(completeness)
 }
 
 fn rows(status: &ClusterStatus) -> Vec<Row<'_>> {

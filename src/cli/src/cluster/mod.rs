@@ -8,6 +8,7 @@ pub(crate) mod member;
 pub(crate) mod migrate;
 mod new;
 pub(crate) mod node;
+mod provenance;
 mod recover;
 pub(crate) mod supervisor;
 pub(crate) mod upgrade;
@@ -119,20 +120,22 @@ struct LaunchArgs {
 }
 
 impl LaunchArgs {
-    /// The names of the given options that `cluster up` ignores because the cluster is already running. An option is
-    /// not listed if the cluster is known to match it.
-    fn ignored(&self, boot: &Boot, running: &Info) -> Vec<&'static str> {
+    /// The names of the given options that the `running` cluster in `dir` does not match.
+    fn unmet(&self, dir: &ClusterDir, running: &Info) -> CliResult<Vec<&'static str>> {
         let first = running.nodes.first().and_then(|node| node.address.rsplit(':').next()?.parse().ok());
+        let has_other_adversaries = !self.malicious.is_empty() && {
+            let config = ClusterConfig::load(&dir.config())?;
+            let wanted = Adversaries::choose(&self.malicious, config.entry(), &config)?;
+            wanted.attacks() != Adversaries::load(dir)?.attacks()
+        };
         let all = [
             ("--nodes", self.nodes.is_some_and(|nodes| nodes != running.nodes.len())),
             ("--port", self.port.is_some_and(|port| Some(port) != first)),
-            ("--config", boot.options.config.is_some()),
-            ("--malicious", !self.malicious.is_empty()),
-            ("--metrics-port", self.metrics_port.is_some()),
+            ("--malicious", has_other_adversaries),
             ("--fresh", self.fresh),
             ("--in-process", self.in_process && !running.in_process),
         ];
-        all.into_iter().filter(|(_, ignored)| *ignored).map(|(name, _)| name).collect()
+        Ok(all.into_iter().filter(|(_, is_unmet)| *is_unmet).map(|(name, _)| name).collect())
     }
 
     /// Converts the arguments to `LaunchOptions`, and makes the path of the configuration file absolute.
@@ -204,17 +207,27 @@ async fn up(context: &mut CliContext<'_>, args: &UpArgs) -> CliResult {
                 ))
                 .hint("to start another cluster, give it a different name with --name NAME"));
             }
+            let unmet = launch.unmet(&boot.dir, &running)?;
+            if !unmet.is_empty() {
+                let mut hint = format!("take it down first: {}", boot.dir.command("cluster down"));
+                if unmet.contains(&"--malicious") {
+                    hint += "; to change which nodes lie now, use `byzantine set` and `byzantine clear`";
+                }
+                let message = format!(
+                    "the cluster {name} is running, so {} cannot take effect; nothing was changed",
+                    joined(unmet)
+                );
+                return Err(CliError::failed(message).hint(hint));
+            }
             context.out.note(&format!("the cluster {name} is already up; nothing was changed"));
-            let ignored = launch.ignored(&boot, &running);
-            if !ignored.is_empty() {
-                let hint = if ignored.contains(&"--malicious") {
-                    "; to change which nodes lie now, use `byzantine set` and `byzantine clear`"
-                } else {
-                    ""
-                };
+            // The supervisor does not say whether it was started with the same values.
+            let unknown = [
+                ("--config", boot.options.config.is_some()),
+                ("--metrics-port", launch.metrics_port.is_some()),
+            ];
+            for (option, _) in unknown.into_iter().filter(|(_, is_given)| *is_given) {
                 context.out.warn(&format!(
-                    "{} had no effect, because the cluster is running: take it down first{hint}",
-                    ignored.join(", ")
+                    "{option} had no effect, because the cluster is running: take it down first"
                 ));
             }
             cluster

@@ -11,7 +11,7 @@ use consensusctl_cluster::{
 use consensusctl_core::NodeId;
 pub(crate) use consensusctl_scenario::args::{DiskArgs, KillArgs, PartitionArgs, TargetArgs};
 
-use crate::{CliContext, CliResult};
+use crate::{CliContext, CliError, CliResult, Exit};
 
 pub(crate) async fn kill(context: &mut CliContext<'_>, args: KillArgs) -> CliResult {
     let (cluster, ids) = processes(context, &args.nodes).await?;
@@ -46,18 +46,26 @@ pub(crate) async fn heal(context: &mut CliContext<'_>) -> CliResult {
     let done = cluster.heal().await;
     spinner.finish_and_clear();
     let done = done?;
-    warn_of_silent(context, &cluster);
     let text = if done.is_empty() { "there was nothing to heal".to_owned() } else { done.join("\n") };
-    context.out.result(&serde_json::json!({"name": cluster.name(), "done": done}), &text)
+    context.out.result(&serde_json::json!({"name": cluster.name(), "done": done}), &text)?;
+    check_all_reached(&cluster)
 }
 
-fn warn_of_silent(context: &mut CliContext<'_>, cluster: &Cluster) {
+/// Fails if a change that concerns all nodes has not reached some of them.
+fn check_all_reached(cluster: &Cluster) -> CliResult {
     let silent = cluster.nodes_with_unknown_faults();
-    if !silent.is_empty() {
-        context.out.warn(&format!(
-            "no answer from {}: any faults there are unknown and unchanged",
-            node_list(&silent)
-        ));
+    if silent.is_empty() {
+        return Ok(());
+    }
+    let message =
+        format!("no answer from {}: any faults there are unknown and unchanged", node_list(&silent));
+    Err(CliError::new(Exit::Partial, message))
+}
+
+/// Says which nodes have not answered, for a command whose effect does not depend on them.
+fn warn_of_silent(context: &mut CliContext<'_>, cluster: &Cluster) {
+    if let Err(error) = check_all_reached(cluster) {
+        context.out.warn(&error.message);
     }
 }
 
@@ -74,8 +82,8 @@ async fn processes(
 pub(crate) async fn partition(context: &mut CliContext<'_>, args: PartitionArgs) -> CliResult {
     let mut cluster = context.cluster().await?;
     let before = cluster.current_roster().await?;
-    warn_of_silent(context, &cluster);
     if args.is_show() {
+        warn_of_silent(context, &cluster);
         return show_partition(context, &before);
     }
     let mut groups = Vec::new();
@@ -84,7 +92,8 @@ pub(crate) async fn partition(context: &mut CliContext<'_>, args: PartitionArgs)
     }
     let wanted = args.partition(&before.ids(), groups).map_err(Error::from)?;
     let info = cluster.inject(Fault::Partition(wanted)).await?;
-    show_partition(context, &info)
+    show_partition(context, &info)?;
+    check_all_reached(&cluster)
 }
 
 fn show_partition(context: &mut CliContext<'_>, info: &Roster) -> CliResult {

@@ -13,6 +13,7 @@ use crate::lab::{bench, check, learn, sim, test};
 use crate::security::{keys, users};
 use crate::shell::context::GlobalArgs;
 use crate::shell::refusal::Refusal;
+use crate::shell::select::Reach;
 use crate::shell::{candidates, complete, parse};
 use crate::{cluster, fault, kv};
 
@@ -33,7 +34,7 @@ const EXIT_CODES: &str = "\
 Run `consensusctl` without arguments for a tour.
 
 Exit codes: 0 done, 1 failed, 2 wrong usage, 3 a check found a violation, 4 outcome or verdict unknown, 5 cluster \
-not reachable, 6 partly done: some nodes could not be started, 7 this node was removed from its cluster.";
+not reachable, 6 partly done: some nodes could not be started or reached, 7 this node was removed from its cluster.";
 
 /// Run Raft and PBFT clusters of a replicated key-value store, break them on purpose, and see why they behave as they
 /// do.
@@ -78,6 +79,9 @@ pub(crate) enum Command {
         #[arg(value_name = "JSON", value_parser = parse::json::<SupervisedNode>)]
         node: SupervisedNode,
     },
+    /// Run the program of `kv lock`, which starts this command
+    #[command(hide = true)]
+    LockGuard(kv::lock::guard::GuardArgs),
     /// Create, renew, replace and revoke certificates and keys
     #[command(subcommand)]
     Keys(keys::KeysCommand),
@@ -160,6 +164,17 @@ pub(crate) enum Command {
 }
 
 impl Command {
+    /// Which clusters this command can act on, and so could mean if the user names none.
+    pub(crate) fn reach(&self) -> Reach {
+        use cluster::ClusterCommand::{Down, Recover, Restart};
+        match self {
+            Self::Cluster(Down { .. } | Recover(_) | Restart(_)) | Self::Wal(_) | Self::Logs(_) => {
+                Reach::AlsoStopped
+            }
+            _ => Reach::Running,
+        }
+    }
+
     /// Returns the reasons for which this command refuses cluster selection flags, such as `--endpoints`.
     pub(crate) fn refusals(&self) -> &'static [Refusal] {
         use cluster::ClusterCommand::{List, New, Recover, Up};

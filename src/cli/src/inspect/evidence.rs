@@ -123,6 +123,14 @@ async fn list(context: &mut CliContext<'_>, args: &ListArgs) -> CliResult {
     let (config, mut cluster) = select(context).await?;
     let held = collect_evidence(&config, &mut cluster, |warning| context.out.warn(&warning)).await?;
     let status = cluster.status(false).await?;
+    let silent = status.nodes.iter().filter(|node| !node.reachable).count();
+    // Faulty nodes may always stay silent.
+    let completeness = if config.entry().signs && silent > config.entry().adversaries(status.nodes.len()) {
+        let nodes = counted(silent as u64, "node", "nodes");
+        Err(CliError::new(Exit::Partial, format!("no answer from {nodes}, so evidence may be missing")))
+    } else {
+        Ok(())
+    };
     let suspicions = &status.suspicions;
     let detected = |id| {
         held.iter().any(|held| held.evidence.judgement.accused == id)
@@ -139,7 +147,7 @@ async fn list(context: &mut CliContext<'_>, args: &ListArgs) -> CliResult {
     let plainest = one_piece_per_lie(&config, &held);
     if context.out.is_json() {
         let convictions = plainest.iter().map(conviction_row).collect();
-        return context.out.document(&List { convictions, suspicions, unseen });
+        return context.out.document(&List { convictions, suspicions, unseen }).and(completeness);
     }
     if held.is_empty() {
         let none = if config.entry().signs {
@@ -165,7 +173,7 @@ async fn list(context: &mut CliContext<'_>, args: &ListArgs) -> CliResult {
         let lines: Vec<String> = lines.collect();
         context.out.line(&format!("\nSet to lie, but not detected so far:\n{}", lines.join("\n")))?;
     }
-    Ok(())
+    completeness
 }
 
 /// Keeps the plainest piece of evidence for each lie. Lying about one slot usually leaves several pieces.

@@ -16,7 +16,7 @@ use consensusctl_telemetry::{Event, Place, ProtocolFact};
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::shell::{files, parse};
-use crate::{CliContext, CliError, CliResult, interrupted};
+use crate::{CliContext, CliError, CliResult, Exit, interrupted};
 
 /// How often the nodes are asked for events. The nodes buffer far more events than occur in this time.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -161,14 +161,17 @@ async fn record(context: &mut CliContext<'_>, args: RecordArgs) -> CliResult {
         let leads = Event::new(events[0].at_us, Place::Node(leader), ProtocolFact::AlreadyLeads);
         events.insert(0, leads);
     }
-    if left_out > 0 {
-        context.out.warn(&format!(
-            "{} left out, because the nodes were too busy",
-            counted(left_out, "event was", "events were")
-        ));
-    }
     let caption = Caption { title: format!("The cluster {name}"), ..Caption::default() };
-    write(context, &args.file, format, &caption, &events, kinds)
+    write(context, &args.file, format, &caption, &events, kinds)?;
+    if left_out > 0 {
+        let events = counted(left_out, "event", "events");
+        return Err(CliError::new(
+            Exit::Partial,
+            format!("the trace lacks {events}, because the nodes were too busy"),
+        )
+        .hint("record under a lighter load"));
+    }
+    Ok(())
 }
 
 /// Checks that `file` can be written, so that the error appears before a trace is recorded. Creates the file if it is

@@ -8,9 +8,8 @@
 mod alarm;
 pub(crate) mod connect;
 pub(crate) mod failure;
-mod job;
 mod lease;
-mod lock;
+pub(crate) mod lock;
 pub(crate) mod pages;
 mod print;
 pub(crate) mod span;
@@ -18,11 +17,8 @@ mod txn_text;
 mod watch;
 
 use std::ffi::{OsStr, OsString};
-use std::fmt::Display;
-use std::fs::File;
-use std::io::{self, Read};
+use std::io::Read;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::path::Path;
 use std::time::Duration;
 
 use alarm::AlarmCommand;
@@ -40,7 +36,7 @@ use span::span;
 use crate::shell::parse::positive_duration;
 use crate::{CliError, CliResult, Output};
 
-/// The maximum number of bytes that a command reads from a file or from standard input.
+/// The maximum number of bytes that a command reads from standard input.
 ///
 /// This is enough for the largest request, even if every byte is escaped.
 const MAX_INPUT: u64 = 10 << 20;
@@ -69,13 +65,12 @@ enum KvCommand {
     /// Write a key
     #[command(
         after_help = "Examples:\n  consensusctl kv put colour blue\n  consensusctl kv put offset -- -3\n  \
-                            consensusctl kv put photo @photo.jpg\n  date | consensusctl kv put now"
+                            consensusctl kv put photo < photo.jpg\n  date | consensusctl kv put now"
     )]
     Put {
         /// The key to write
         key: OsString,
-        /// The value to write. `@FILE` reads it from a file; `@-`, or no value, from standard input. For a value that
-        /// begins with `@`, write `@@`
+        /// The value to write [default: standard input]
         value: Option<OsString>,
         /// Delete the key when this lease ends
         #[arg(long, value_name = "LEASE", value_parser = lease::lease_id)]
@@ -175,8 +170,8 @@ enum KvCommand {
     /// Run a program while holding a lock
     #[command(after_help = "Example:\n  consensusctl kv lock backup -- ./backup.sh\n\n\
                             The lock is compatible with etcd's. The exit code is that of the program. The program gets the lock's key in \
-                            ETCD_LOCK_KEY, and a fencing token in ETCD_LOCK_REV. It runs in a process group of its own, \
-                            which is ended before the lock is released, and killed if the lock is lost or this command is \
+                            ETCD_LOCK_KEY, and a fencing token in ETCD_LOCK_REV. The program and all processes that descend from it \
+                            are ended before the lock is released, and killed if the lock is lost or this command is \
                             killed. Signals are passed on to it; Ctrl-Z does not suspend it. \
                             Without a program, this command prints the lock's key and holds the lock until you \
                             interrupt it.\n\n\
@@ -354,43 +349,28 @@ fn bytes(word: OsString) -> Bytes {
     word.into_vec().into()
 }
 
-/// Resolves a command-line argument to the value that it stands for.
-///
-/// `@FILE` reads the value from a file. `@-` or a missing argument reads it from `stdin`. A leading `@@` stands for a
-/// literal `@`. Any other argument is the value itself.
+/// The value of a put: the argument as it is, or without an argument all of `stdin`.
 fn value_of(word: Option<OsString>, stdin: impl Read) -> CliResult<Bytes> {
-    const STDIN: &str = "standard input";
-    let Some(word) = word else { return read_all(STDIN, "the value", stdin) };
-    match word.as_bytes() {
-        b"@-" => read_all(STDIN, "the value", stdin),
-        [b'@', literal @ ..] if literal.starts_with(b"@") => Ok(Bytes::copy_from_slice(literal)),
-        [b'@', path @ ..] => {
-            let path = Path::new(OsStr::from_bytes(path));
-            let file = File::open(path).map_err(|error| unreadable("the value", path.display(), &error))?;
-            read_all(path.display(), "the value", file)
-        }
-        _ => Ok(bytes(word)),
+    match word {
+        Some(word) => Ok(bytes(word)),
+        None => read_all("the value", stdin),
     }
 }
 
-/// Reads `what` from its source to the end, and refuses a source that is too long to send.
-fn read_all(source: impl Display, what: &str, reader: impl Read) -> CliResult<Bytes> {
+/// Reads `what` from standard input, and refuses input that is too long to send.
+fn read_all(what: &str, stdin: impl Read) -> CliResult<Bytes> {
     let mut content = Vec::new();
-    let read = reader.take(MAX_INPUT + 1).read_to_end(&mut content);
-    read.map_err(|error| unreadable(what, &source, &error))?;
+    let read = stdin.take(MAX_INPUT + 1).read_to_end(&mut content);
+    read.map_err(|error| CliError::usage(format!("cannot read {what} from standard input: {error}")))?;
     if content.len() as u64 > MAX_INPUT {
-        return Err(CliError::usage(format!("{source} is larger than 10 MiB, which no cluster accepts")));
+        return Err(CliError::usage("standard input is larger than 10 MiB, which no cluster accepts"));
     }
     Ok(content.into())
 }
 
-fn unreadable(what: &str, source: impl Display, error: &io::Error) -> CliError {
-    CliError::usage(format!("cannot read {what} from {source}: {error}"))
-}
-
 /// Reads the text of a transaction from standard input.
 fn transaction() -> CliResult<String> {
-    let text = read_all("standard input", "the transaction", std::io::stdin())?;
+    let text = read_all("the transaction", std::io::stdin())?;
     String::from_utf8(text.into()).map_err(|_| {
         CliError::usage("the transaction is not UTF-8 text; write other bytes as \\xNN, in quotes")
     })

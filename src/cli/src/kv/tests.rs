@@ -56,24 +56,13 @@ fn a_byte_order_mark_and_windows_line_ends_are_ignored() {
 }
 
 #[test]
-fn a_value_comes_from_the_argument_a_file_or_standard_input() {
-    let temp = tempfile::tempdir().unwrap();
-    let file = temp.path().join("value");
-    std::fs::write(&file, b"from a file\n\xff").unwrap();
-    let at_file = format!("@{}", file.display());
-    let read =
-        |word: Option<&str>| value_of(word.map(OsString::from), &b"typed\n"[..]).map(|value| value.to_vec());
-    assert_eq!(read(Some("a word")).unwrap(), b"a word");
-    assert_eq!(read(Some("@@handle")).unwrap(), b"@handle");
-    assert_eq!(read(Some(&at_file)).unwrap(), b"from a file\n\xff");
-    assert_eq!(read(Some("@-")).unwrap(), b"typed\n");
-    assert_eq!(read(None).unwrap(), b"typed\n");
-    let error = read(Some("@/no/such/file")).unwrap_err();
-    assert_eq!(
-        error.message,
-        "cannot read the value from /no/such/file: No such file or directory (os error 2)"
-    );
-    assert_eq!(error.exit, Exit::Usage);
+fn a_value_is_the_argument_as_it_is_or_else_standard_input() {
+    let read = |word: Option<&str>| value_of(word.map(OsString::from), &b"typed\n\xff"[..]).unwrap();
+    let existing_file = concat!("@", env!("CARGO_MANIFEST_DIR"), "/Cargo.toml");
+    for word in ["a word", "", "-", "@-", "@@handle", "@/no/such/file", existing_file] {
+        assert_eq!(read(Some(word)), word);
+    }
+    assert_eq!(read(None), &b"typed\n\xff"[..]);
     let endless = value_of(None, io::repeat(b'x')).unwrap_err();
     assert_eq!(endless.message, "standard input is larger than 10 MiB, which no cluster accepts");
 }

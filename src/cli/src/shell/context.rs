@@ -9,7 +9,7 @@ use consensusctl_cluster::{Error, ErrorKind, StateDir};
 use consensusctl_wal::WalError;
 
 use super::logging;
-use super::select::{SelectArgs, Selection};
+use super::select::{Reach, SelectArgs, Selection};
 use crate::{CliError, CliResult, Exit, Format, Output, Program};
 
 /// Options of all subcommands.
@@ -42,6 +42,8 @@ pub(crate) struct CliContext<'a> {
     state: Result<StateDir, Error>,
     /// The options that choose a cluster.
     pub(crate) select: SelectArgs,
+    /// Which clusters the command can act on.
+    pub(super) reach: Reach,
     /// The cluster that the options select, once a command has needed the cluster.
     pub(super) chosen: Option<Selection>,
     /// Whether `--yes` was given.
@@ -51,7 +53,12 @@ pub(crate) struct CliContext<'a> {
 }
 
 impl<'a> CliContext<'a> {
-    pub(crate) fn new(global: &GlobalArgs, program: Program, out: &'a mut Output) -> CliResult<Self> {
+    pub(crate) fn new(
+        global: &GlobalArgs,
+        reach: Reach,
+        program: Program,
+        out: &'a mut Output,
+    ) -> CliResult<Self> {
         logging::check(global.log.as_deref())?;
         out.asks &= !global.yes;
         Ok(Self {
@@ -59,6 +66,7 @@ impl<'a> CliContext<'a> {
             program,
             state: StateDir::new(global.state_dir.clone().or_else(state_dir_of_environment)),
             select: global.select.clone(),
+            reach,
             chosen: None,
             is_confirmed: global.yes,
             log: global.log.clone(),

@@ -19,7 +19,7 @@ pub(crate) enum Exit {
     Unknown,
     /// The cluster, or its supervisor, could not be reached.
     Unreachable,
-    /// Partly done: the cluster serves, but some nodes could not be started.
+    /// Partly done: some nodes could not be started or reached, so the result is incomplete.
     Partial,
     /// The node was removed from the cluster, so there is no point in starting it again.
     Removed,

@@ -32,7 +32,7 @@ impl Refusal {
             Self::NoClient | Self::NoNodeAsked => &["--endpoints", "--cacert", "--cert"],
             Self::OwnKeys | Self::LocalBenchmark | Self::TemporaryTest => &["--cacert", "--cert"],
             Self::NamedDirectories => &["--config", "--endpoints"],
-            Self::OnlyEndpoints => &["--config"],
+            Self::OnlyEndpoints => &["--cluster", "--config"],
             Self::NewCluster | Self::NeedsConfiguration => &["--endpoints"],
         };
         options.contains(&option)

@@ -2,11 +2,9 @@
 //!
 //! 1. one of the options `--cluster`, `--config` and `--endpoints`;
 //! 2. one of their environment variables;
-//! 3. a cluster that `cluster up` has started on this machine, and that was not taken down;
-//! 4. `./cluster.toml`, if it has a cluster id;
-//! 5. a cluster on this machine that is down.
+//! 3. the only plausible cluster among `./cluster.toml`, if it has a cluster id, and the clusters of `cluster up`.
 //!
-//! So an experiment in the directory of a production cluster does not reach that cluster before `cluster down`.
+//! Two plausible clusters are an error. [`Reach`] says whether a cluster that was taken down is plausible.
 
 use std::env;
 use std::path::{Path, PathBuf};
@@ -28,7 +26,7 @@ const HEADING: &str = "Choosing a cluster";
 /// The options that choose a cluster, and how to connect to it.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct SelectArgs {
-    /// A cluster of `cluster up`, or `$CONSENSUSCTL_CLUSTER` [default: the running one, or else ./cluster.toml]
+    /// A cluster of `cluster up`, or `$CONSENSUSCTL_CLUSTER` [default: the running one or ./cluster.toml; both are an error]
     #[arg(long, global = true, value_name = "NAME", visible_alias = "name", add = candidates::cluster(), help_heading = HEADING)]
     pub(crate) cluster: Option<String>,
     /// The configuration of a cluster, which may run on any hosts, or `$CONSENSUSCTL_CONFIG`
@@ -54,6 +52,14 @@ pub(crate) enum Selection {
     Local(Option<String>),
     File(PathBuf),
     Endpoints(Vec<String>),
+}
+
+/// Which clusters a command can act on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Reach {
+    Running,
+    /// Also a cluster that was taken down, because the command starts it or works on its files.
+    AlsoStopped,
 }
 
 /// Reads the environment variable `CONSENSUSCTL_{name}`. Returns `None` if it is unset or empty.
@@ -141,6 +147,12 @@ impl SelectArgs {
         self.tls_files() != [None, None]
     }
 
+    /// Whether the user has named a client certificate, with an option or in the environment.
+    pub(crate) fn names_certificate(&self) -> bool {
+        let [_, certificate] = self.tls_files();
+        certificate.is_some()
+    }
+
     /// Builds connection settings from the TLS files that the user has given, for use without a cluster configuration.
     pub(crate) fn access(&self) -> CliResult<Access> {
         let [ca, own] = self.tls_files();
@@ -179,6 +191,15 @@ impl SelectArgs {
     }
 }
 
+/// Whether `file` may be the configuration of an existing cluster. It may also be a template, or belong to another
+/// program. One of ours must not be passed over because it has a mistake, or cannot be read.
+fn may_name_cluster(file: &Path) -> bool {
+    let Ok(bytes) = std::fs::read(file) else { return file.is_file() };
+    let sets_id =
+        |line: &str| line.trim_start_matches([' ', '\t', '"', '\'', '\u{feff}']).starts_with("cluster_id");
+    String::from_utf8_lossy(&bytes).lines().any(sets_id)
+}
+
 impl CliContext<'_> {
     /// The chosen cluster. It is chosen only once, so that a command does not turn to another cluster when a cluster
     /// starts or stops.
@@ -190,45 +211,47 @@ impl CliContext<'_> {
         Ok(self.chosen.insert(chosen).clone())
     }
 
+    /// Chooses between `./cluster.toml` and the clusters of `cluster up`, if the user has named no cluster.
     fn default_selection(&mut self) -> CliResult<Selection> {
         let file = Path::new(DEFAULT_FILE);
-        // The file may be that of another program, but one of ours with a mistake must not be passed over.
-        let sets_id = |text: String| text.lines().any(|line| line.trim_start().starts_with("cluster_id"));
-        if !std::fs::read_to_string(file).is_ok_and(sets_id) {
+        if !may_name_cluster(file) {
             return Ok(Selection::Local(None));
         }
         // The lock file outlasts a killed supervisor and a reboot.
-        let local = self.local_clusters();
         let is_up = |dir: &ClusterDir| dir.lock().exists();
-        if let Some(dir) = self.local_twin(file).filter(|twin| is_up(twin) || !local.iter().any(is_up)) {
+        let twin = self.local_twin(file);
+        let mut others = self.local_clusters();
+        others.retain(|dir| Some(dir) != twin.as_ref());
+        let stopped_ones_count = self.reach == Reach::AlsoStopped && !twin.as_ref().is_some_and(is_up);
+        let rivals: Vec<&str> =
+            others.iter().filter(|dir| stopped_ones_count || is_up(dir)).map(ClusterDir::name).collect();
+        if let [first, ..] = rivals[..] {
+            return Err(CliError::usage(format!(
+                "this could mean the cluster of ./cluster.toml, or {} on this machine; nothing was changed",
+                rivals.join(" or ")
+            ))
+            .hint(format!(
+                "choose with --config cluster.toml or --cluster {first}, or set CONSENSUSCTL_CONFIG or CONSENSUSCTL_CLUSTER"
+            )));
+        }
+        if let Some(dir) = twin {
             return Ok(Selection::Local(Some(dir.name().to_owned())));
         }
-        if local.iter().any(is_up) {
-            self.out.warn("./cluster.toml is ignored, because a cluster is up on this machine: choose with --cluster or --config");
-            return Ok(Selection::Local(None));
-        }
         let name = ClusterConfig::load(file)?.name;
-        if self.out.asks || !local.is_empty() {
+        if self.out.asks || !others.is_empty() {
             self.out.note(&format!("using the cluster {name} of ./cluster.toml"));
         }
         Ok(Selection::File(file.to_owned()))
     }
 
-    /// Fails if the user named no cluster, and could mean either `./cluster.toml` or a stopped local cluster. Called by
-    /// commands that act on stopped clusters.
-    pub(crate) fn refuse_ambiguity(&mut self) -> CliResult {
-        let is_file = self.select.given()?.is_none() && matches!(self.selection()?, Selection::File(_));
-        if is_file && !self.local_clusters().is_empty() {
-            return Err(CliError::usage(
-                "this could also mean a cluster of `cluster up`; nothing was changed",
-            )
-            .hint("choose one with --cluster NAME or --config cluster.toml"));
-        }
-        Ok(())
-    }
-
     fn local_clusters(&self) -> Vec<ClusterDir> {
         self.state().ok().and_then(|state| state.clusters().ok()).unwrap_or_default()
+    }
+
+    /// The configuration of the cluster with this id, if that is a cluster of `cluster up` or that of `./cluster.toml`.
+    pub(crate) fn known_config(&self, cluster_id: u64) -> Option<ClusterConfig> {
+        let files = self.local_clusters().into_iter().map(|dir| dir.config()).chain([DEFAULT_FILE.into()]);
+        files.flat_map(|file| ClusterConfig::load(&file)).find(|config| config.cluster_id == cluster_id)
     }
 
     /// Finds the cluster in the state directory that the configuration `file` describes.

@@ -1,17 +1,21 @@
 //! `export`: copies the keys and leases of a cluster to an empty etcd.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Args;
-use consensusctl_client::{Client, Consistency, Error};
+use consensusctl_client::{Client, Consistency, Error, Options};
+use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{Access, Connector};
 use consensusctl_core::text::counted;
-use consensusctl_kv::{AuthOp, AuthResult, KeyRange, KeyValue, KvError, LeaseOp, PutRequest, RangeRequest};
+use consensusctl_kv::{AuthOp, AuthResult, KeyValue, KvError, LeaseOp, PutRequest};
+use consensusctl_net::tls::ClientPolicy;
 use indicatif::ProgressBar;
 
-use super::{Contents, Side};
+use super::{Contents, Side, count_all};
 use crate::kv::connect::ConnectArgs;
 use crate::shell::password::log_in_as;
+use crate::shell::select::Selection;
 use crate::{CliContext, CliError, CliResult};
 
 const EXAMPLES: &str = "\
@@ -19,8 +23,11 @@ Examples:
   consensusctl export --to-etcd 10.0.0.1:2379
   consensusctl export --to-etcd 10.0.0.1:2379 --to-cacert ca.crt --to-cert c.crt --to-key c.key
 
-etcd must have no keys. It gets the current values and the leases, but no history, users or roles. It numbers its own \
+etcd must have no keys, and must be protected if the cluster is. It gets the current values and the leases, but no history, users or roles. It numbers its own \
 revisions, so stop all clients first, and start them afresh: see docs/how-to/etcd.md.";
+
+/// How long etcd has to answer a caller without a certificate.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -51,16 +58,18 @@ pub(crate) async fn run(context: &mut CliContext<'_>, args: &ExportArgs) -> CliR
         args.to_cacert.as_ref().map(|ca| Access::with_pair(ca, own)).transpose()?.unwrap_or_default();
     let etcd = Side::connect(Connector::to_any_node(args.to_etcd.clone(), access)).await?;
     let has_auth = etcd.authenticate(args.to_user.as_deref().map(log_in_as).transpose()?.as_ref()).await?;
-    let KeyRange { key, range_end } = KeyRange::ALL;
-    let all = RangeRequest { key, range_end, count_only: true, ..RangeRequest::default() };
-    if let count @ 1.. = etcd.explained(etcd.client.get(all, Consistency::Linearizable).await).await?.count {
+    let found = etcd.explained(etcd.client.get(count_all(0), Consistency::Linearizable).await).await?;
+    if let count @ 1.. = found.count {
         return Err(CliError::failed(format!(
             "etcd must be empty, but has {}; nothing was changed",
             counted(count as u64, "key", "keys")
         )));
     }
-    let status = source.explained(source.client.auth(AuthOp::Status).await).await?;
+    if !has_auth {
+        refuse_open_copy(context, args, &source).await?;
+    }
     let contents = source.read(None, context.out.progress(0, "reading keys")).await?;
+    source.check_unchanged("the cluster", &contents).await?;
     let incomplete = |why: String| CliError::failed(format!("{why}; export again, to a new etcd"));
     let written =
         write(&etcd.client, &contents, context.out.progress(contents.keys.len() as u64, "writing keys"))
@@ -74,6 +83,9 @@ pub(crate) async fn run(context: &mut CliContext<'_>, args: &ExportArgs) -> CliR
             "etcd does not have the same data, perhaps because others write to it".to_owned(),
         ));
     }
+    if let Err(error) = source.check_unchanged("the cluster", &contents).await {
+        return Err(CliError { message: incomplete(error.message).message, ..error });
+    }
     let keys = copy.keys.len() as u64;
     let leases = copy.leases.len() as u64;
     let text = format!(
@@ -84,18 +96,41 @@ pub(crate) async fn run(context: &mut CliContext<'_>, args: &ExportArgs) -> CliR
     context
         .out
         .result(&serde_json::json!({"keys": keys, "leases": leases, "revision": copy.revision}), &text)?;
-    source.warn_of_changes(context, "the cluster", contents.revision).await;
     context.out.warn(&format!(
         "etcd has its own revisions. Restart all clients. For those that store a revision, restore a snapshot of it with: \
          etcdutl snapshot restore FILE --bump-revision {} --mark-compacted",
         contents.revision + 1
     ));
-    if matches!(status, AuthResult::Status(status) if status.enabled) && !has_auth {
-        context.out.warn(
-            "THE COPY IS OPEN: the cluster has auth enabled, but etcd has not, and users are not exported",
-        );
+    Ok(())
+}
+
+/// Fails if the cluster keeps out callers whom etcd, which has auth disabled, would let in.
+async fn refuse_open_copy(context: &mut CliContext<'_>, args: &ExportArgs, source: &Side) -> CliResult {
+    let status = source.explained(source.client.auth(AuthOp::Status).await).await?;
+    if !matches!(status, AuthResult::Status(status) if !status.enabled) {
+        return Err(CliError::failed("the cluster has auth enabled, but etcd has not; nothing was exported")
+            .hint("run `etcdctl user add root` and `etcdctl auth enable`, and pass --to-user root"));
+    }
+    let demands_certificates = match context.selection()? {
+        Selection::Endpoints(_) => context.select.names_certificate(),
+        _ => ClusterConfig::load(&context.config_file()?)?.client_tls == ClientPolicy::Certificate,
+    };
+    if demands_certificates && admits_strangers(args).await? {
+        return Err(CliError::failed(
+            "the cluster is used with client certificates, but etcd lets anyone in; nothing was exported",
+        )
+        .hint("start etcd with --client-cert-auth, and pass --to-cert; or enable auth in etcd, and pass --to-user"));
     }
     Ok(())
+}
+
+/// Whether any endpoint of etcd answers a caller without a certificate.
+async fn admits_strangers(args: &ExportArgs) -> CliResult<bool> {
+    let (Some(ca), Some(_)) = (&args.to_cacert, &args.to_cert) else { return Ok(true) };
+    let stranger = Connector::to_any_node(args.to_etcd.clone(), Access::with_pair(ca, None)?);
+    let options = Options { timeout: PROBE_TIMEOUT, sessions: false, ..Options::default() };
+    let Ok(client) = stranger.connect(options).await else { return Ok(false) };
+    Ok(client.get(count_all(0), Consistency::Serializable).await.is_ok())
 }
 
 fn put_of(KeyValue { key, value, lease, .. }: &KeyValue) -> PutRequest {

@@ -4,15 +4,19 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use consensusctl_client::{User, hash_password};
-use consensusctl_cluster::{Access, Connector, RevisionBump, read_backup};
+use consensusctl_client::{Consistency, User};
+use consensusctl_cluster::config::ClusterConfig;
+use consensusctl_cluster::{Access, Connector, RevisionBump, remove};
 use consensusctl_core::text::{counted, joined};
 use consensusctl_engine::{Backup, BackupOrigin};
-use consensusctl_kv::{AuthOp, KeyValue, KvError, MIN_LEASE_TTL, Op, RangeRequest, Store};
+use consensusctl_kv::{KeyValue, KvError, MIN_LEASE_TTL, Store};
+use consensusctl_net::tls::ClientPolicy;
 use consensusctl_server::registry;
 
-use super::{Contents, Side};
+use super::users::Users;
+use super::{Contents, Side, count_all};
 use crate::cluster::launch::{NewClusterArgs, write_new, write_temporary};
+use crate::cluster::provenance::ProvenanceArgs;
 use crate::shell::files::NewFile;
 use crate::shell::password::log_in_as;
 use crate::{CliContext, CliError, CliResult};
@@ -21,12 +25,12 @@ const EXAMPLES: &str = "\
 Examples:
   consensusctl import --from-etcd 10.0.0.1:2379,10.0.0.2:2379 --name moved
   consensusctl import --from-etcd 10.0.0.1:2379 --cacert ca.crt --user root:secret
-  consensusctl import --from-etcd snapshot.db                       with history and passwords
+  consensusctl import --from-etcd snapshot.db                       with all passwords
   consensusctl import --from-etcd 10.0.0.1:2379 --out etcd.backup   for a cluster on several hosts
 
 --cacert, --cert and --key are for etcd. From a running etcd, the new cluster gets all keys with their revisions and leases, but not their older \
-versions. It has the same users and roles, but only the password of --user. Auth stays enabled if that user has the role root. \
-First stop the programs that write to etcd: later changes will be missing from the new cluster.";
+versions. It has the same users and roles, but only the password of --user. If etcd is protected, so is the copy. \
+First stop the programs that write to etcd: the import fails if etcd changes. A file is restored as by `backup restore`.";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -45,17 +49,47 @@ pub(crate) struct ImportArgs {
     out: Option<PathBuf>,
     #[command(flatten)]
     new: NewClusterArgs,
+    #[command(flatten)]
+    bump: RevisionBump,
+    #[command(flatten)]
+    provenance: ProvenanceArgs,
 }
 
 pub(crate) async fn run(context: &mut CliContext<'_>, args: &ImportArgs) -> CliResult {
     let out = args.out.as_deref().or(context.select.config.is_some().then_some(Path::new("imported.backup")));
+    if out.is_some() && args.bump != RevisionBump::default() {
+        return Err(CliError::usage(
+            "this writes a backup: pass --bump-revision and --mark-compacted to `backup restore`",
+        ));
+    }
     let new = out.map(|out| args.new.refuse().and_then(|()| NewFile::begin(out, context.out))).transpose()?;
     let user = args.user.as_deref().map(log_in_as).transpose()?;
-    if let [source] = &args.from_etcd[..]
-        && (Path::new(source).is_file() || !source.contains(':'))
-    {
-        let backup = read_backup(source.as_ref(), |input| context.out.reading(input))?;
-        return import_snapshot(context, backup, &args.new, new.zip(out)).await;
+    let users = match &args.from_etcd[..] {
+        [source] if Path::new(source).is_file() || !source.contains(':') => {
+            import_snapshot(context, args, source.as_ref(), user, new.zip(out)).await?
+        }
+        _ => import_running(context, args, user, new.zip(out)).await?,
+    };
+    if !users.without_password.is_empty() {
+        context.out.warn(&format!(
+            "only the password of --user carries over, so these users need `consensusctl user passwd`: {}",
+            joined(users.without_password)
+        ));
+    }
+    Ok(())
+}
+
+/// Starts a cluster with the data of a running etcd, or writes that data to the backup `out`.
+async fn import_running(
+    context: &mut CliContext<'_>,
+    args: &ImportArgs,
+    user: Option<User>,
+    out: Option<(NewFile, &Path)>,
+) -> CliResult<Users> {
+    if args.bump != RevisionBump::default() || args.provenance != ProvenanceArgs::default() {
+        return Err(CliError::usage(
+            "--bump-revision, --mark-compacted, --signed-by and --unverified are for the import of a file",
+        ));
     }
     let access = match (&context.select.cacert, &context.select.cert, &args.key) {
         (_, _, None) => context.select.given_access()?.unwrap_or_default(),
@@ -63,70 +97,95 @@ pub(crate) async fn run(context: &mut CliContext<'_>, args: &ImportArgs) -> CliR
         _ => return Err(CliError::usage("--key needs --cert and --cacert")),
     };
     let etcd = Side::connect(Connector::to_any_node(args.from_etcd.clone(), access)).await?;
-    let has_auth = etcd.authenticate(user.as_ref()).await?;
+    let needs_auth = context.select.cert.is_some() && !target_demands_certificates(context)?;
+    let users = Users::of_etcd(&etcd, user.as_ref(), needs_auth).await?;
     let contents = etcd.read(None, context.out.progress(0, "reading keys")).await?;
     let spinner = context.out.spinner("preparing the data");
-    let Contents { revision, keys, leases } = &contents;
-    let store = Store::with_keys(*revision, &mut keys.iter().cloned(), leases);
+    // A watch from a deletion's revision must not be silent about it, so that revision has to count as compacted.
+    let revision = contents.revision + i64::from(may_end_with_deletion(&etcd, &contents).await?);
+    let store = Store::with_keys(revision, &mut contents.keys.iter().cloned(), &contents.leases);
     let mut store =
         store.map_err(|error| CliError::failed(format!("the data cannot be imported: {error}")))?;
-    let without_password = copy_users(&etcd, user.as_ref().filter(|_| has_auth), &mut store).await?;
-    let is_open = !store.auth_status().enabled;
+    users.apply(&mut store)?;
+    etcd.check_unchanged("etcd", &contents).await?;
     let protocol = registry::default_protocol().name;
     let origin = BackupOrigin { cluster_id: 0, protocol: protocol.to_owned(), may_be_behind: false };
-    if let Some((new, out)) = new.zip(out) {
-        write_new(&origin, store.into(), new)?;
+    if let Some((file, out)) = out {
+        write_new(&origin, store.into(), file)?;
         spinner.finish_and_clear();
-        report_file(context, out, keys.len() as u64, *revision)?;
-    } else {
-        let backup = write_temporary(&origin, store.into())?;
-        spinner.finish_and_clear();
-        let dir = args.new.start(context, (backup.path(), RevisionBump::NONE), protocol).await?;
-        check(context, Connector::to_local(&dir)?.as_user(user), &contents).await?;
+        report_file(context, out, contents.keys.len() as u64, revision)?;
+        return Ok(users);
     }
-    etcd.warn_of_changes(context, "etcd", *revision).await;
-    if !without_password.is_empty() {
-        context.out.warn(&format!(
-            "etcd discloses no passwords, so these users need `consensusctl user passwd`: {}",
-            joined(without_password)
-        ));
+    let backup = write_temporary(&origin, store.into())?;
+    spinner.finish_and_clear();
+    let dir = args.new.start(context, (backup.path(), RevisionBump::NONE), protocol).await?;
+    let checked = async {
+        let summary = compare(context, Connector::to_local(&dir)?.as_user(user), &contents, revision).await?;
+        etcd.check_unchanged("etcd", &contents).await?;
+        CliResult::Ok(summary)
+    };
+    match checked.await {
+        Ok(summary) => context.out.note(&summary),
+        Err(error) => {
+            dir.down().await?;
+            remove(&dir).await?;
+            return Err(CliError { message: format!("{error}; the new cluster was removed"), ..error });
+        }
     }
-    if has_auth && is_open {
-        context.out.warn(
-            "THE COPY IS OPEN: etcd has auth enabled, but anyone who can connect to the new cluster can read and write \
-             everything. Import again with --user root, or set up its users and run `consensusctl auth enable`",
-);
-    }
-    Ok(())
+    Ok(users)
 }
 
-/// Starts a cluster with the data of a snapshot, or writes that data to the backup `out`.
+/// Whether the data is meant for a cluster that admits only clients with a certificate.
+fn target_demands_certificates(context: &CliContext<'_>) -> CliResult<bool> {
+    let Some(file) = &context.select.config else { return Ok(false) };
+    Ok(ClusterConfig::load(file)?.client_tls == ClientPolicy::Certificate)
+}
+
+/// Whether etcd may have deleted a key in the revision of `contents`.
+async fn may_end_with_deletion(etcd: &Side, contents: &Contents) -> CliResult<bool> {
+    // A new store is at revision 1.
+    if contents.revision <= 1 {
+        return Ok(false);
+    }
+    let before = match etcd.client.get(count_all(contents.revision - 1), Consistency::Linearizable).await {
+        Err(error) if error.store_error() == Some(KvError::Compacted) => return Ok(true),
+        answer => etcd.explained(answer).await?,
+    };
+    let survivors = contents.keys.iter().filter(|kv| kv.create_revision < contents.revision).count();
+    Ok(survivors as u64 != before.count.unsigned_abs())
+}
+
+/// Starts a cluster with the data of the snapshot in `file`, or writes that data to the backup `out`.
 async fn import_snapshot(
     context: &mut CliContext<'_>,
-    snapshot: Backup<Store>,
-    new: &NewClusterArgs,
+    args: &ImportArgs,
+    file: &Path,
+    user: Option<User>,
     out: Option<(NewFile, &Path)>,
-) -> CliResult {
+) -> CliResult<Users> {
+    let snapshot = args.provenance.read(context, file, None)?;
     for warning in snapshot.warnings() {
         context.out.warn(&warning);
     }
-    let Backup { origin, state, .. } = snapshot;
+    let Backup { origin, mut state, .. } = snapshot;
     let revision = state.revision();
-    let all = RangeRequest {
-        key: vec![0].into(),
-        range_end: vec![0].into(),
-        count_only: true,
-        ..RangeRequest::default()
-    };
-    let keys = state.range(&all).map_or(0, |all| all.count.unsigned_abs());
+    let keys = state.range(&count_all(0)).map_or(0, |all| all.count.unsigned_abs());
+    let mut users = Users::default();
+    if let Some(user) = &user {
+        users = Users::without_hashes(&state.machine, user).await?;
+        users.apply(&mut state.machine)?;
+    }
     if let Some((file, out)) = out {
         write_new(&origin, state, file)?;
-        return report_file(context, out, keys, revision);
+        report_file(context, out, keys, revision)?;
+        return Ok(users);
     }
     let backup = write_temporary(&origin, state)?;
-    new.start(context, (backup.path(), RevisionBump::NONE), &origin.protocol).await?;
+    args.bump.warning().inspect(|text| context.out.warn(text));
+    // etcd may have gone on after the snapshot, so its later revisions must not be used again.
+    args.new.start(context, (backup.path(), args.bump), &origin.protocol).await?;
     context.out.note(&format!("imported {} at revision {revision}", counted(keys, "key", "keys")));
-    Ok(())
+    Ok(users)
 }
 
 /// Says that the backup `out` was written, and how to use it.
@@ -137,38 +196,16 @@ fn report_file(context: &mut CliContext<'_>, out: &Path, keys: u64, revision: i6
     Ok(())
 }
 
-/// Copies etcd's users and roles into `store`, if the caller may read them.
-///
-/// Only the password of the `logged_in` user is known. If there is such a user, auth is enabled in `store`. Returns the
-/// names of the users that need a new password.
-async fn copy_users(etcd: &Side, logged_in: Option<&User>, store: &mut Store) -> CliResult<Vec<String>> {
-    let cluster = etcd.explained(etcd.client.maintenance().await).await?;
-    let ops = match cluster.users_and_roles().await {
-        Err(error) if error.store_error() == Some(KvError::PermissionDenied) => return Ok(Vec::new()),
-        ops => etcd.explained(ops).await?,
-    };
-    let mut others = Vec::new();
-    for mut op in ops.into_iter().chain(logged_in.map(|_| AuthOp::Enable)) {
-        if let AuthOp::AddUser { name, password } = &mut op {
-            let known = logged_in.filter(|user| user.name == *name).map(|user| user.password.clone());
-            others.extend(known.is_none().then(|| name.clone()));
-            // Nobody can log in with the empty one.
-            *password = Some(hash_password(known.unwrap_or_default()).await);
-        }
-        let op = Op::Auth(op);
-        store
-            .execute(&op)
-            .map_err(|error| CliError::failed(format!("the users cannot be imported: {op}: {error}")))?;
-    }
-    Ok(others)
-}
-
-/// Reads everything from the new cluster, and compares it with what was imported.
-async fn check(context: &mut CliContext<'_>, connector: Connector, imported: &Contents) -> CliResult {
-    let found = Side::connect(connector)
-        .await?
-        .read(Some(imported.revision), context.out.progress(0, "comparing keys"))
-        .await?;
+/// Reads everything from the new cluster at its first `revision`, and compares it with what was imported. Returns a
+/// summary for the user.
+async fn compare(
+    context: &mut CliContext<'_>,
+    connector: Connector,
+    imported: &Contents,
+    revision: i64,
+) -> CliResult<String> {
+    let copy = Side::connect(connector).await?;
+    let found = copy.read(Some(revision), context.out.progress(0, "comparing keys")).await?;
     let ended: BTreeSet<i64> =
         imported.leases.keys().filter(|id| !found.leases.contains_key(id)).copied().collect();
     let expected: Vec<&KeyValue> = imported.keys.iter().filter(|kv| !ended.contains(&kv.lease)).collect();
@@ -177,7 +214,7 @@ async fn check(context: &mut CliContext<'_>, connector: Connector, imported: &Co
     let lease = |id| imported.leases.get(id).map(|ttl| (*ttl).max(MIN_LEASE_TTL));
     if !equal || found.leases.iter().any(|(id, ttl)| lease(id) != Some(*ttl)) {
         return Err(CliError::failed("the new cluster does not have the same data as etcd")
-            .hint("do not use the new cluster, and please report this"));
+            .hint("please report this"));
     }
     let keys = expected.len() as u64;
     let leases = found.leases.len() as u64;
@@ -185,11 +222,10 @@ async fn check(context: &mut CliContext<'_>, connector: Connector, imported: &Co
         0 => String::new(),
         count => format!("; {} ended in the meantime", counted(count, "lease", "leases")),
     };
-    context.out.note(&format!(
+    Ok(format!(
         "imported and compared {} and {} at revision {}{ended}",
         counted(keys, "key", "keys"),
         counted(leases, "lease", "leases"),
         imported.revision
-    ));
-    Ok(())
+    ))
 }

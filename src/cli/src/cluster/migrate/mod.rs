@@ -1,19 +1,20 @@
-//! Moving data from and to etcd. Both directions end by reading the copy, and comparing it.
+//! Moving data from and to etcd. Both directions end by comparing the copy, and fail if the source has changed.
 
 pub(crate) mod export;
 pub(crate) mod import;
+mod users;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use consensusctl_client::{Client, Consistency, Error, Options, User};
 use consensusctl_cluster::Connector;
-use consensusctl_kv::{KeyValue, LeaseOp, LeaseResult, RangeRequest};
+use consensusctl_kv::{KeyRange, KeyValue, LeaseOp, LeaseResult, RangeRequest};
 use indicatif::ProgressBar;
 
 use crate::kv::failure::{KvFailure, explained};
 use crate::kv::pages::each_page;
-use crate::{CliContext, CliError, CliResult};
+use crate::{CliError, CliResult};
 
 /// How long a single request to etcd may take.
 const ETCD_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -62,19 +63,33 @@ impl Side {
             .await
     }
 
-    /// Warns if the source has changed since the `revision` that was copied. The warning calls the source `name`.
-    async fn warn_of_changes(&self, context: &mut CliContext<'_>, name: &str, revision: i64) {
-        match self.client.revision().await {
-            Ok(now) if now <= revision => {}
-            Ok(now) => context.out.warn(&format!(
-                "{name} has changed in the meantime: it is at revision {now}, and the changes after {revision} are missing. \
-                 Clients that have seen them must be restarted"
-            )),
-            Err(error) => context.out.warn(&format!(
-                "it is unknown whether {name} has changed after revision {revision}, because it no longer answers: {error}"
-            )),
-        }
+    /// Fails if this source, which errors call `name`, has changes or leases that `copied` lacks.
+    async fn check_unchanged(&self, name: &str, copied: &Contents) -> CliResult {
+        let unknown = |error| {
+            CliError::unknown(format!(
+                "{name} may have changed during the copy, and no longer answers: {error}"
+            ))
+        };
+        let leases = self.client.lease(LeaseOp::List).await.map_err(unknown)?;
+        let revision = self.client.revision().await.map_err(unknown)?;
+        let has_no_new_lease =
+            matches!(leases, LeaseResult::Listed(ids) if ids.iter().all(|id| copied.leases.contains_key(id)));
+        let change = if revision != copied.revision {
+            format!("it has gone from revision {} to {revision}", copied.revision)
+        } else if has_no_new_lease {
+            return Ok(());
+        } else {
+            "it has a new lease".to_owned()
+        };
+        Err(CliError::failed(format!("{name} has changed during the copy: {change}"))
+            .hint("stop the programs that write to it, let their short leases end, and try again"))
     }
+}
+
+/// A request for the number of all keys at `revision`, or with 0 at the current one.
+fn count_all(revision: i64) -> RangeRequest {
+    let KeyRange { key, range_end } = KeyRange::ALL;
+    RangeRequest { key, range_end, revision, count_only: true, ..RangeRequest::default() }
 }
 
 async fn read_from(client: &Client, revision: Option<i64>, bar: &ProgressBar) -> Result<Contents, KvFailure> {

@@ -37,7 +37,6 @@ pub(super) async fn run(context: &mut CliContext<'_>, args: &CleanArgs) -> CliRe
         let dirs = directories(context, &args.dirs)?;
         return clean_directories(context, &ClusterFiles::UNMANAGED, &dirs, args.dry_run);
     }
-    context.refuse_ambiguity()?;
     match context.local_candidates()?.as_deref() {
         Some([]) => {
             let absence = context.absence()?;

@@ -136,7 +136,7 @@ pub(crate) enum BenchCommand {
 
 /// Makes the measurements and prints the results, even if it ends early.
 pub(crate) async fn run(context: &mut CliContext<'_>, command: BenchCommand) -> CliResult {
-    let mut settings = match command {
+    let settings = match command {
         BenchCommand::Attacks(args) => return Box::pin(attacks::run(context, &args)).await,
         BenchCommand::Put { load, watchers, batch } => {
             load.validate(Operation::Put)?.with_watchers(watchers)?.with_batch(batch.into())?
@@ -154,18 +154,12 @@ pub(crate) async fn run(context: &mut CliContext<'_>, command: BenchCommand) -> 
         }
     };
     settings.check_history()?;
-    if let Clusters::Temporary(clusters) = &mut settings.target {
+    if let Clusters::Temporary(clusters) = &settings.target {
         context.select.refuse(Refusal::TemporaryBenchmark)?;
-        clusters.systems.retain(|system| {
-            let is_installed = system.is_installed();
-            if !is_installed {
-                let name = system.name();
-                context.out.warn(&format!(
-                    "{name} is not installed, so it is left out (on Debian: package etcd-server)"
-                ));
-            }
-            is_installed
-        });
+        if let Some(missing) = clusters.systems.iter().find(|system| !system.is_installed()) {
+            return Err(CliError::failed(format!("{} is not installed", missing.name()))
+                .hint("install it (on Debian: package etcd-server), or leave it out of --compare"));
+        }
     }
     if settings.load.system_calls
         && let Err(error) = SystemCalls::check().await

@@ -113,11 +113,6 @@ type TestCase<'a> = (&'a Scenario, &'a Subject);
 /// Runs the chosen scenarios; the exit code is that of the worst outcome.
 pub(crate) async fn run(context: &mut CliContext<'_>, args: TestArgs) -> CliResult {
     let subjects = subjects(context, &args)?;
-    if context.select.cluster.is_some() {
-        context
-            .out
-            .warn("--cluster has no effect: to test a running cluster, name its nodes with --endpoints");
-    }
     let mut selections = Vec::new();
     match args.what.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["list"] => return list(context, &subjects),

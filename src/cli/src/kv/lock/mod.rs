@@ -1,16 +1,20 @@
 //! `kv lock`: runs a program while holding a lock.
 //!
-//! The rule: the [`Job`] runs only while this process holds the lock.
+//! The rule: the job, which is the program with all its descendants, runs only while this process holds the lock.
 //!
 //! | event | the job | the lock |
 //! |---|---|---|
 //! | the program ends | what is left of it gets SIGTERM, and SIGKILL after [`GRACE_PERIOD`] | is released after that |
 //! | SIGHUP, SIGINT, SIGQUIT, SIGTERM | gets the signal | is held until the job ends |
-//! | SIGKILL | is killed by the guard | ends with its lease |
+//! | SIGKILL | is killed by the [`guard`] | ends with its lease |
 //! | the lease cannot be renewed | gets SIGTERM, and SIGKILL before the lease can end | ends with its lease |
 //! | the lease is revoked, or the key deleted | gets SIGKILL at once, because the next holder may be running | is lost |
 //!
 //! Any process may be paused, or learn of a revocation late, so the job gets a fencing token.
+
+mod descendants;
+pub(crate) mod guard;
+mod job;
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
@@ -20,17 +24,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use consensusctl_client::{Client, Consistency, HeldLock};
 use consensusctl_kv::{KeyRange, LeaseOp, RangeRequest};
+use guard::{GRACE_PERIOD, Guard};
+use job::{exit_by, pass_on};
 use nix::sys::signal::Signal;
 use tokio::time::{Instant, sleep};
 
 use super::failure::KvFailure;
-use super::job::{Guard, Job, exit_by};
 use super::lease::{Lapse, grant, keep_alive_forever};
 use crate::shell::signals::Signals;
 use crate::{CliError, Exit, Output};
-
-/// How long a job may take to end after SIGTERM, at most.
-const GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// How often to read the lock's key while it cannot be watched.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -44,8 +46,6 @@ pub(super) async fn run(
     program: Vec<OsString>,
     out: &mut Output,
 ) -> Result<(), KvFailure> {
-    // Before the wait for the lock, during which an upgrade may replace this program's file.
-    let guard = (!program.is_empty()).then(Guard::start).transpose()?;
     let asked = Instant::now();
     let (lease, ttl) = grant(client, None, ttl).await?;
     let mut signals = Signals::listen(&[Signal::SIGQUIT])?;
@@ -74,49 +74,47 @@ pub(super) async fn run(
             }
         }
     };
-    let exit = if let Some(guard) = guard {
-        let key = OsStr::from_bytes(held.key()).to_owned();
-        let fence = [("ETCD_LOCK_KEY", key), ("ETCD_LOCK_REV", held.revision().to_string().into())];
-        match Job::start(guard, &program, &fence) {
-            Ok(job) => supervise(job, &mut signals, lost, margin / 4).await?,
-            Err(error) => return release(client, lease, Exit::Done).await.and(Err(error.into())),
-        }
-    } else {
+    let exit = if program.is_empty() {
         out.raw(&[held.key(), b"\n"].concat())?;
         tokio::select! {
             lapse = lost => return Err(lapse.failure),
             _ = signals.next() => Exit::Done,
         }
+    } else {
+        let key = OsStr::from_bytes(held.key()).to_owned();
+        let fence = [("ETCD_LOCK_KEY", key), ("ETCD_LOCK_REV", held.revision().to_string().into())];
+        match Guard::start(&program, &fence, out) {
+            Ok(guard) => supervise(guard, &mut signals, lost, margin / 4).await?,
+            Err(error) => return release(client, lease, Exit::Done).await.and(Err(error.into())),
+        }
     };
     release(client, lease, exit).await
 }
 
-/// Waits until all processes of `job` have ended, and forwards signals to them.
+/// Waits until all processes of the job have ended, and forwards signals to them.
 ///
 /// If `lost` reports that the lock is being lost, ends the job, if possible `reserve` before the lock's lease can
 /// expire.
 async fn supervise(
-    mut job: Job,
+    mut guard: Guard,
     signals: &mut Signals,
     lost: impl Future<Output = Lapse>,
     reserve: Duration,
 ) -> Result<Exit, KvFailure> {
     let run = async {
-        let exit = loop {
+        loop {
             tokio::select! {
-                exit = job.wait() => break exit,
-                signal = signals.next() => job.signal(signal),
+                exit = guard.wait() => break exit,
+                signal = signals.next() => guard.signal(signal),
             }
-        };
-        job.end(Instant::now() + GRACE_PERIOD).await;
-        exit
+        }
     };
     let Lapse { failure, lasts_until } = tokio::select! {
         biased;
         lapse = lost => lapse,
         exit = run => return Ok(exit),
     };
-    job.end(lasts_until - reserve).await;
+    guard.end(lasts_until - reserve).await;
     Err(failure)
 }
 
@@ -146,5 +144,5 @@ async fn deleted(client: &Client, held: &HeldLock) {
 /// Releases the lock by revoking `lease`. If `exit` is nonzero, returns an error with that exit code.
 async fn release(client: &Client, lease: i64, exit: Exit) -> Result<(), KvFailure> {
     client.lease(LeaseOp::Revoke(lease)).await?;
-    if exit.code() == 0 { Ok(()) } else { Err(CliError::new(exit, "").into()) }
+    Ok(pass_on(exit)?)
 }
