@@ -205,10 +205,12 @@ fn a_backup_is_verified_with_only_the_bootstrap_members() {
     // A restore finds the keys in the cluster that was saved, or in its configuration with a new id.
     fs::copy(&bootstrap, path("new.toml")).unwrap();
     lab.run(&["cluster", "new", "--replace-id", &path("new.toml")]).ok();
+    let key = lab.operator().with_file_name("node-1.key").display().to_string();
     let is_refused = |error: &str| {
         let expected = format!("error: {error}; nothing was restored\nhint: …--unverified");
         lab.run(&["backup", "restore", &path("forged"), "--name", "new"]).fails(1, &expected);
-        let on_host = ["--config", &path("new.toml"), "--id", "1", "--state-dir", &path("elsewhere")];
+        let on_host =
+            ["--config", &path("new.toml"), "--id", "1", "--key", &key, "--state-dir", &path("elsewhere")];
         lab.run(&[&["backup", "restore", &path("forged")], &on_host[..]].concat()).fails(1, &expected);
     };
     is_refused("the backup is not signed");

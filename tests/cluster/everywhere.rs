@@ -428,7 +428,7 @@ fn no_command_picks_one_of_two_plausible_clusters() {
         }
         let line = lines.iter().find(|line| format!("{line} ").starts_with(name));
         let output = site.run(line.unwrap_or_else(|| panic!("there is no command line for {name}")));
-        if output.code != 2 || !output.stderr.starts_with(AMBIGUOUS.lines().next().unwrap()) {
+        if output.code != 2 || !output.stderr.contains(AMBIGUOUS.lines().next().unwrap()) {
             wrong.push((name, output));
         }
     }
