@@ -83,6 +83,7 @@ use classify::leases::LeaseEnds;
 use classify::run::ClassifiedHistory;
 use consensusctl_kv::Response;
 pub use explain::{Explanation, Rule, Summary, Verdict};
+pub use history::calls::Calls;
 pub use history::format::FormatError;
 pub use history::record::{Invocation, Recorder, Ticket};
 pub use history::{CallOutcome, Consistency, Fact, Header, History, Notification, Operation, WatchRecord};

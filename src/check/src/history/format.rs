@@ -147,6 +147,18 @@ impl History {
 
     fn add(&mut self, number: usize, text: &[u8]) -> Result<(), FormatError> {
         let line: Line = parse(number, text)?;
+        let Line { client, session, node, invoked, completed, serializable, .. } = line;
+        let describes_call = client.or(invoked).or(completed).is_some()
+            || session.is_some()
+            || node.is_some()
+            || serializable
+            || line.outcome.is_some();
+        if describes_call && line.op.is_none() {
+            return Err(invalid(number, "the line has fields of an operation, but no `op`"));
+        }
+        if line.until.is_some() && line.fact.is_none() {
+            return Err(invalid(number, "only a fact has `until`; an operation ends at `completed`"));
+        }
         match (line.at, line.fact, line.op, line.watch) {
             (None, None, None, Some(watch)) => self.watches.push(WatchRecord { line: number, ..watch }),
             (Some(at), Some(_), None, None) if line.until.is_some_and(|until| until < at) => {
@@ -156,17 +168,17 @@ impl History {
             (None, None, Some(op), None) => {
                 let operation = Operation {
                     line: number,
-                    client: line.client.ok_or_else(|| invalid(number, "`client` is missing"))?,
-                    session: line.session,
+                    client: client.ok_or_else(|| invalid(number, "`client` is missing"))?,
+                    session,
                     op,
-                    consistency: if line.serializable {
+                    consistency: if serializable {
                         Consistency::Serializable
                     } else {
                         Consistency::Linearizable
                     },
-                    node: line.node,
-                    invoked: line.invoked.ok_or_else(|| invalid(number, "`invoked` is missing"))?,
-                    completed: line.completed,
+                    node,
+                    invoked: invoked.ok_or_else(|| invalid(number, "`invoked` is missing"))?,
+                    completed,
                     outcome: line.outcome.ok_or_else(|| invalid(number, "`outcome` is missing"))?,
                 };
                 validate(&operation)?;

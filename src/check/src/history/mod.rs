@@ -1,5 +1,6 @@
 //! What clients requested and which replies they got: the input of the checker.
 
+pub(crate) mod calls;
 pub(crate) mod format;
 mod jepsen;
 pub(crate) mod rebase;

@@ -9,7 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use bytes::Bytes;
-use consensusctl_kv::{Compare, CompareResult, CompareTarget, Op, RangeRequest, Response, TxnOp, TxnRequest};
+use consensusctl_kv::{
+    Compare, CompareResult, CompareTarget, DeleteRangeRequest, Op, PutRequest, RangeRequest, Response, TxnOp,
+    TxnRequest,
+};
 
 use crate::explain::{Explanation, Rule, Verdict, name, show};
 use crate::history::{CallOutcome, History, Operation};
@@ -31,6 +34,8 @@ pub(crate) enum RegisterOp {
     },
     /// A compare-and-set that did not find this value.
     Mismatch(Value),
+    /// A deletion whose reply says that the key existed.
+    Remove,
 }
 
 impl RegisterOp {
@@ -39,12 +44,14 @@ impl RegisterOp {
             Self::Write(_) => true,
             Self::Read(found) | Self::Swap { old: found, .. } => found.as_ref() == value,
             Self::Mismatch(other) => other.as_ref() != value,
+            Self::Remove => value.is_some(),
         }
     }
 
     fn written(&self) -> Option<&Value> {
         match self {
             Self::Write(new) | Self::Swap { new, .. } => Some(new),
+            Self::Remove => Some(&None),
             Self::Read(_) | Self::Mismatch(_) => None,
         }
     }
@@ -70,7 +77,20 @@ enum Stop {
 pub(crate) fn check(history: &History, limits: &Limits<'_>) -> Verdict {
     let mut keys: BTreeMap<Bytes, Vec<RegisterAccess<'_>>> = BTreeMap::new();
     let mut unknown = 0;
+    if let Some(watch) = history.watches.first() {
+        return Verdict::Unknown(format!(
+            "line {}: without revisions, watches cannot be checked",
+            watch.line
+        ));
+    }
+    let mut commands = BTreeSet::new();
     for operation in &history.operations {
+        if operation.session.is_some_and(|tag| !commands.insert((tag.session, tag.sequence))) {
+            return Verdict::Unknown(format!(
+                "{}: without revisions, retries cannot be checked",
+                name(operation)
+            ));
+        }
         match access(operation) {
             Ok(Some((key, access))) => {
                 unknown += usize::from(access.completed == u64::MAX);
@@ -107,15 +127,12 @@ pub(crate) fn check(history: &History, limits: &Limits<'_>) -> Verdict {
 /// Returns `None` if the operation can be ignored, because it has neither changed nor observed the key. Fails if the
 /// operation cannot be checked without revisions.
 fn access(operation: &Operation) -> Result<Option<(Bytes, RegisterAccess<'_>)>, &'static str> {
-    const UNSUPPORTED: &str =
-        "without revisions, only puts, deletions, reads and compare-and-sets of single keys can be checked";
+    const UNSUPPORTED: &str = "without revisions, only puts, deletions, reads and compare-and-sets of single keys can be checked, and no options";
     let (key, write) = match &operation.op {
-        Op::Put(request) if !request.ignore_value => {
+        Op::Put(request) if is_plain_put(request) => {
             (&request.key, Some(RegisterOp::Write(Some(request.value.clone()))))
         }
-        Op::DeleteRange(request) if request.range_end.is_empty() => {
-            (&request.key, Some(RegisterOp::Write(None)))
-        }
+        Op::DeleteRange(request) if is_plain_delete(request) => (&request.key, Some(RegisterOp::Write(None))),
         Op::Range(request) if is_plain(request) => (&request.key, None),
         Op::Txn(request) => {
             compare_and_set(request).map(|(key, swap)| (key, Some(swap))).ok_or(UNSUPPORTED)?
@@ -131,10 +148,18 @@ fn access(operation: &Operation) -> Result<Option<(Bytes, RegisterAccess<'_>)>, 
         (CallOutcome::Ok(Response::Txn(reply)), Some(RegisterOp::Swap { old, .. })) if !reply.succeeded => {
             (RegisterOp::Mismatch(old), returned)
         }
+        (CallOutcome::Ok(Response::DeleteRange(reply)), _) if reply.deleted > 0 => {
+            (RegisterOp::Remove, returned)
+        }
         (CallOutcome::Ok(_), Some(write)) => (write, returned),
         (outcome, Some(write)) if outcome.is_uncertain() => (write, u64::MAX),
         (CallOutcome::Ok(Response::Range(reply)), None) => {
-            (RegisterOp::Read(reply.kvs.first().map(|kv| kv.value.clone())), returned)
+            let found = match &reply.kvs[..] {
+                [] if reply.count == 0 => None,
+                [kv] if kv.key == key => Some(kv.value.clone()),
+                _ => return Err("the reply to a read of one key must have that key, or be empty"),
+            };
+            (RegisterOp::Read(found), returned)
         }
         _ => return Ok(None),
     };
@@ -157,8 +182,8 @@ pub(crate) fn compare_and_set(
         _ => return None,
     };
     let new = match write {
-        TxnOp::Put(put) if put.key == key && !put.ignore_value => Some(put.value.clone()),
-        TxnOp::DeleteRange(delete) if delete.key == key && delete.range_end.is_empty() => None,
+        TxnOp::Put(put) if put.key == key && is_plain_put(put) => Some(put.value.clone()),
+        TxnOp::DeleteRange(delete) if delete.key == key && is_plain_delete(delete) => None,
         _ => return None,
     };
     range_end.is_empty().then_some((key, RegisterOp::Swap { old, new }))
@@ -167,6 +192,16 @@ pub(crate) fn compare_and_set(
 fn is_plain(request: &RangeRequest) -> bool {
     let plain = RangeRequest { key: request.key.clone(), ..RangeRequest::default() };
     *request == plain
+}
+
+fn is_plain_put(request: &PutRequest) -> bool {
+    let plain =
+        PutRequest { key: request.key.clone(), value: request.value.clone(), ..PutRequest::default() };
+    *request == plain
+}
+
+fn is_plain_delete(request: &DeleteRangeRequest) -> bool {
+    *request == DeleteRangeRequest { key: request.key.clone(), ..DeleteRangeRequest::default() }
 }
 
 /// A set of operations, as a bitmap.
@@ -292,6 +327,7 @@ fn no_order(
         let did = match &stuck.action {
             RegisterOp::Swap { old, .. } => format!("found and replaced {}", shown(old)),
             RegisterOp::Mismatch(_) => "did not find that".to_owned(),
+            RegisterOp::Remove => "found and deleted it".to_owned(),
             RegisterOp::Read(found) | RegisterOp::Write(found) => format!("read {}", shown(found)),
         };
         let _ = write!(story, ", but {} then {did}", name(stuck.operation));

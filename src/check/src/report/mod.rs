@@ -10,10 +10,12 @@ use std::fmt::Write as _;
 
 use consensusctl_core::text::counted;
 
-use crate::{CallOutcome, Explanation, Fact, History, Verdict};
+use crate::{CallOutcome, Calls, Explanation, Fact, History, Verdict};
 
 /// The maximum number of cluster events, such as faults, that are drawn and listed. More would cover the charts.
 const MAX_FACTS: usize = 150;
+/// The maximum number of nodes whose calls are listed.
+const MAX_NODES: usize = 100;
 /// The maximum number of operations of one violation that are drawn and listed.
 const MAX_CONFLICTING: usize = 8;
 /// The longest text in a report, in characters.
@@ -79,6 +81,7 @@ pub fn html(page: &Page<'_>) -> String {
         }
         out.push_str("</ul>\n");
     }
+    list_calls(&mut out, history);
     list_facts(&mut out, facts, history.facts.len(), clock);
     out + "</html>\n"
 }
@@ -123,6 +126,27 @@ fn overview(out: &mut String, History { header, operations, watches, facts }: &H
     let texts: Vec<String> =
         texts.into_iter().filter(|text| !text.is_empty()).map(|text| escape(text)).collect();
     let _ = writeln!(out, "</dl>\n<p class='note'>{}</p>", texts.join(" · "));
+}
+
+fn list_calls(out: &mut String, history: &History) {
+    let calls = history.calls();
+    if calls.iter().all(|calls| calls.node.is_none()) {
+        return;
+    }
+    out.push_str(
+        "<h2>Calls by node</h2>\n<table>\n\
+         <tr><th>node<th>writes<th>linearizable reads<th>serializable reads<th>answered\n",
+    );
+    for Calls { node, writes, linearizable_reads, serializable_reads, answered } in
+        calls.into_iter().take(MAX_NODES)
+    {
+        let node = node.map_or_else(|| "any".to_owned(), |node| node.to_string());
+        let _ = writeln!(
+            out,
+            "<tr><td>{node}<td>{writes}<td>{linearizable_reads}<td>{serializable_reads}<td>{answered}"
+        );
+    }
+    out.push_str("</table>\n");
 }
 
 fn list_facts(out: &mut String, mut facts: Vec<&Fact>, all: usize, clock: Clock) {

@@ -118,6 +118,90 @@ fn mistakes_are_reported_with_their_line() {
     }
 }
 
+/// Maps from events of the form `PROCESS TYPE FUNCTION FIELDS`, which are separated by semicolons.
+fn maps(events: &str) -> String {
+    let map = |event: &str| {
+        let [process, kind, function, fields] = event.splitn(4, ' ').collect::<Vec<_>>()[..] else {
+            panic!("{event}")
+        };
+        format!("{{:process {process} :type :{kind} :f :{function} {fields}}}\n")
+    };
+    events.split("; ").map(map).collect()
+}
+
+#[test]
+fn the_field_key_names_the_register_for_every_function() {
+    for key in ["\"a\"", ":a", "7"] {
+        let history = |last: &str| {
+            let first = format!(
+                "0 invoke write :key {key} :value 1; 0 ok write :key {key} :value 1; \
+                 0 invoke cas :key 8 :value [nil 2]; 0 ok cas :key 8 :value [nil 2]"
+            );
+            maps(&format!("{first}; {}", last.replace("KEY", key)))
+        };
+        for (last, lines) in [
+            ("1 invoke read :key KEY; 1 ok read :key KEY :value 1 :node \"n1\"", &[][..]),
+            ("1 invoke read :key KEY; 1 ok read :key KEY :value 2", &[5, 1]),
+            ("1 invoke cas :key KEY :value [1 3]; 1 ok cas :key KEY :value [1 3]", &[]),
+            ("1 invoke cas :key KEY :value [2 3]; 1 ok cas :key KEY :value [2 3]", &[5, 1]),
+            ("1 invoke read :key KEY :value [KEY nil]; 1 ok read :key KEY :value [KEY 1]", &[]),
+            ("1 invoke write :key KEY :value 3; 1 info write :cause :timeout", &[]),
+        ] {
+            assert_eq!(conflict(&history(last)), lines, "{key}: {last}");
+        }
+    }
+}
+
+#[test]
+fn what_may_change_the_meaning_of_an_event_is_refused_and_not_skipped() {
+    for (text, line, error) in [
+        (maps("0 invoke write :register 1 :value 1"), 1, "unknown field `:register`"),
+        (maps("0 invoke cas :value [1 2]; 0 ok cas :value [1 2] :swapped? false"), 2, "unknown field"),
+        (maps("0 invoke write :key 1"), 1, "the event has no value"),
+        (maps("0 invoke read :value nil; 0 ok read :time 1"), 2, "the event has no value"),
+        (maps("0 invoke write :key nil :value 1"), 1, "the key of a register"),
+        (maps("0 invoke write :key 1 :value [2 3]"), 1, "name different registers"),
+        (maps("0 invoke write :key 1 :value 1; 1 invoke read :value nil"), 2, "some operations name"),
+        (maps("0 invoke write :key 1 :value 1; 0 ok write :key 2 :value 1"), 2, "another register"),
+        (maps("0 invoke write :key 1 :value 1; 0 fail write :key 2 :value 1"), 2, "another register"),
+        (maps("0 invoke write :value [1 1]; 0 ok write :value [2 1]"), 2, "another register"),
+        (maps("0 invoke write :value 1; 0 ok write :value 2"), 2, "another value"),
+        (maps("0 invoke write :value 1; 0 fail read :value nil"), 2, "another function"),
+        (maps(":client invoke write :value 1"), 1, "`:process` must be a number"),
+        (maps("0 invoke read :index 2; 1 invoke read :index 1"), 2, "`:index` decreases"),
+        (
+            maps("0 invoke read :time 5; 1 invoke read :time 1; 1 ok read :value 1 :time 2"),
+            3,
+            "sort the events",
+        ),
+        (log("1 :invoke :cas [1 2]; 1 :fail :cas [3 2]"), 4, "another value"),
+        (log("1 :invoke :write 7 1"), 3, "more than one value"),
+        (log("p1 :invoke :write 2"), 3, "has the form"),
+        (log("1 invoke write 2"), 3, "has the form"),
+        (log("1 :invoke :read nil; 1 :OK :read 2"), 4, "has the form"),
+        (log("1 :invoke :read nil") + &maps("1 ok read :value 2"), 4, "has the form"),
+    ] {
+        let found = History::read(text.as_bytes()).map(drop).expect_err(&text).to_string();
+        assert!(found.starts_with(&format!("line {line},")) && found.contains(error), "{text}: {found}");
+    }
+    let latin = b"0 :invoke :write 1\n1 :invoke :write \"\xe4\"";
+    assert_eq!(History::read(&latin[..]).unwrap_err().to_string(), "line 2, column 1: the text is not UTF-8");
+}
+
+#[test]
+fn neighbouring_events_may_have_their_times_swapped() {
+    let events = "0 invoke write :value 1 :time 1; 0 ok write :value 1 :time 5; \
+        1 invoke read :time 4; 1 ok read :value 1 :time 6";
+    assert!(conflict(&maps(events)).is_empty());
+}
+
+#[test]
+fn a_comment_ends_at_a_carriage_return() {
+    let stale =
+        "0 invoke write :value 1; 0 ok write :value 1; 1 invoke read :value nil; 1 ok read :value nil";
+    assert!(!conflict(&maps(stale).replace('\n', " ; an event\r")).is_empty());
+}
+
 proptest! {
     #[test]
     fn no_sequence_of_tokens_causes_a_panic(

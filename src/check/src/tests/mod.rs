@@ -212,6 +212,50 @@ fn without_revisions_a_write_whose_reply_was_lost_may_have_happened() {
     assert!(matches!(verdict(&history), Verdict::Passed { .. }));
 }
 
+/// Reads a history from its lines after the header.
+fn read(lines: &[&str]) -> Result<History, crate::FormatError> {
+    History::read(format!("{{\"history\":\"consensusctl\",\"version\":1}}\n{}", lines.join("\n")).as_bytes())
+}
+
+#[test]
+fn without_revisions_nothing_passes_unchecked() {
+    let call = |op: &str, reply: &str| {
+        let session = r#""session":{"session":1,"sequence":1}"#;
+        format!(r#"{{"client":1,{session},"invoked":1,"completed":2,"op":{op},"outcome":{{"ok":{reply}}}}}"#)
+    };
+    let put = call(r#"{"put":{"key":"a"}}"#, r#"{"put":{}}"#);
+    for lines in [
+        vec![call(r#"{"put":{"key":"a","prev_kv":true}}"#, r#"{"put":{"prev_kv":{"key":"a"}}}"#)],
+        vec![call(r#"{"put":{"key":"a","lease":1}}"#, r#"{"put":{}}"#)],
+        vec![call(r#"{"delete-range":{"key":"a","prev_kv":true}}"#, r#"{"delete-range":{}}"#)],
+        vec![call(r#"{"range":{"key":"a"}}"#, r#"{"range":{"count":1}}"#)],
+        vec![call(r#"{"range":{"key":"a"}}"#, r#"{"range":{"kvs":[{"key":"b"}]}}"#)],
+        vec![put.clone(), put.clone()],
+        vec![put, r#"{"watch":{"request":{},"created":0,"responses":[]}}"#.to_owned()],
+    ] {
+        let history = read(&[&lines.join("\n")]).unwrap();
+        assert!(matches!(verdict(&history), Verdict::Unknown(_)), "{lines:?}");
+    }
+    let delete = call(r#"{"delete-range":{"key":"a"}}"#, r#"{"delete-range":{"deleted":1}}"#);
+    assert!(
+        matches!(verdict(&read(&[&delete]).unwrap()), Verdict::Violated(_)),
+        "there was no key to delete"
+    );
+    let earlier = r#"{"client":2,"invoked":0,"op":{"put":{"key":"a"}},"outcome":{"unknown":"lost"}}"#;
+    assert!(matches!(verdict(&read(&[earlier, &delete]).unwrap()), Verdict::Passed(_)));
+}
+
+#[test]
+fn a_field_of_another_kind_of_line_is_refused() {
+    for line in [
+        r#"{"at":1,"fact":"put a","outcome":{"unknown":"lost"}}"#,
+        r#"{"client":1,"watch":{"request":{},"created":0,"responses":[]}}"#,
+        r#"{"client":1,"invoked":0,"until":5,"op":{"put":{}},"outcome":{"unknown":"lost"}}"#,
+    ] {
+        assert!(read(&[line]).is_err_and(|error| error.to_string().starts_with("line 2,")), "{line}");
+    }
+}
+
 #[test]
 fn a_format_error_names_the_line_and_column() {
     let text =

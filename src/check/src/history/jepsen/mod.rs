@@ -2,17 +2,17 @@
 //!
 //! Both are sequences of events. A process invokes `:read`, `:write` or `:cas`, and later completes it with `:ok`, `:fail`
 //! or `:info` (unknown). The result is a history without revisions. Only the order of the events counts, not their times.
+//!
+//! Whatever may change the meaning of an operation is either understood or refused, never skipped.
+
+mod registers;
 
 use std::collections::BTreeMap;
 use std::io::Read;
 
-use bytes::Bytes;
 use clojure_reader::edn::{self, Edn};
 use clojure_reader::error::Code;
-use consensusctl_kv::{
-    Compare, CompareResult, CompareTarget, DeleteRangeRequest, DeleteRangeResponse, KeyValue, Op, PutRequest,
-    PutResponse, RangeRequest, RangeResponse, Response, TxnOp, TxnRequest, TxnResponse,
-};
+use registers::{FUNCTIONS, JepsenEvent, RegisterCall};
 
 use super::format::{FormatError, invalid};
 use super::{CallOutcome, Consistency, Fact, Header, History, Operation};
@@ -29,35 +29,32 @@ const MAX_EVENT_BYTES: usize = 64 << 10;
 /// values are compared and dropped recursively.
 const MAX_COLLECTIONS: usize = 1024;
 
-/// The key used for operations in a Jepsen history that do not name a register.
-const REGISTER: &str = "register";
-
 /// The types of events, as a log has them.
 const TYPES: [&str; 4] = [":invoke", ":ok", ":fail", ":info"];
 
-/// An invocation or a completion by a client.
-struct JepsenEvent<'a> {
-    line: usize,
-    process: u64,
-    /// Jepsen's `:type`, without its colon.
-    kind: &'a str,
-    /// Jepsen's `:f`, without its colon.
-    function: &'a str,
-    value: &'a Edn<'a>,
-    /// Whether a `:fail` of a `:cas` in this event would mean that the register held another value. In general, `:fail`
-    /// means only that the operation did not happen. The text logs of Jepsen's test of etcd are the exception, unless the
-    /// line shows an error.
-    can_report_mismatch: bool,
-    /// Nanoseconds since the start, if the file has times.
-    time: Option<u64>,
+/// The fields of a map that are read.
+const FIELDS: [&str; 7] = ["type", "f", "process", "key", "value", "time", "index"];
+/// The fields of a map that tell where and how an operation ran, but not what it did.
+const REMARKS: [&str; 8] = ["node", "host", "thread", "latency", "error", "exception", "debug", "final?"];
+
+/// An operation that a process has invoked and not completed yet.
+struct Invoked {
+    operation: Operation,
+    call: RegisterCall,
+    /// The latest `:time` up to the invocation.
+    latest_time: Option<u64>,
 }
 
 /// Pairs invocations with their completions.
 #[derive(Default)]
 struct Pairing {
     history: History,
-    /// The operation that each process has invoked and not completed yet.
-    open: BTreeMap<u64, Operation>,
+    open: BTreeMap<u64, Invoked>,
+    /// Whether operations name their registers. Either all do, or none.
+    has_keys: Option<bool>,
+    /// The latest `:time` of a client's event so far.
+    latest_time: Option<u64>,
+    last_index: Option<u64>,
     /// The time and the `:f` of each event of the nemesis, Jepsen's fault injector.
     nemesis: Vec<(u64, String)>,
     /// The time of the last event, in microseconds.
@@ -74,18 +71,21 @@ pub(super) fn read(input: impl Read) -> Result<History, FormatError> {
         let why = format!("this is no consensusctl history, and Jepsen's may have {} MiB", MAX_BYTES >> 20);
         return Err(invalid(1, why));
     }
-    let text = String::from_utf8_lossy(&bytes);
+    let text = str::from_utf8(&bytes).map_err(|error| {
+        let line = bytes[..error.valid_up_to()].split(|byte| *byte == b'\n').count();
+        invalid(line, "the text is not UTF-8")
+    })?;
     let mut pairing = Pairing::default();
-    let content = skip_blanks(&text);
+    let content = skip_blanks(text);
     let content = content.strip_prefix(['[', '(']).map_or(content, skip_blanks);
     if content.starts_with(['{', '#']) {
-        pairing.read_maps(&text, content)?;
+        pairing.read_maps(text, content)?;
     } else {
         (1..).zip(text.lines()).try_for_each(|(line, text)| pairing.read_log_line(line, text))?;
     }
-    let Pairing { mut history, open, nemesis, now } = pairing;
+    let Pairing { mut history, open, nemesis, now, .. } = pairing;
     history.facts = faults(&nemesis, now);
-    history.operations.extend(open.into_values());
+    history.operations.extend(open.into_values().map(|invoked| invoked.operation));
     if history.operations.is_empty() {
         return Err(invalid(1, "this is neither a consensusctl history nor one of Jepsen's"));
     }
@@ -133,7 +133,7 @@ fn skip_blanks(mut text: &str) -> &str {
         if !text.starts_with(';') {
             return text;
         }
-        text = text.split_once('\n').map_or("", |(_, rest)| rest);
+        text = text.split_once(['\n', '\r']).map_or("", |(_, rest)| rest);
     }
 }
 
@@ -189,27 +189,42 @@ impl Pairing {
         let (Some(Edn::Key(kind)), Some(Edn::Key(function))) = (field("type"), field("f")) else {
             return Err(invalid(line, "expected a map with the keywords `:type` and `:f`"));
         };
-        let nil = Edn::Nil;
         let time = number("time");
-        match (number("process"), field("process")) {
-            (Some(process), _) => {
-                let value = field("value").unwrap_or(&nil);
-                self.add(&JepsenEvent {
-                    line,
-                    process,
-                    kind,
-                    function,
-                    value,
-                    can_report_mismatch: false,
-                    time,
-                })
-            }
-            (None, Some(Edn::Key(_))) => {
-                self.add_nemesis(line, time, function);
-                Ok(())
-            }
-            _ => Err(invalid(line, "`:process` must be a number, or a keyword such as `:nemesis`")),
+        if let Some(index) = number("index")
+            && self.last_index.replace(index) > Some(index)
+        {
+            return Err(invalid(
+                line,
+                "`:index` decreases: the events must be in the order in which they happened",
+            ));
         }
+        let Some(process) = number("process") else {
+            let is_fault = match field("process") {
+                Some(Edn::Key(name)) => {
+                    name == "nemesis" || kind == "info" && !FUNCTIONS.contains(&&**function)
+                }
+                _ => false,
+            };
+            if !is_fault {
+                return Err(invalid(line, "`:process` must be a number, or `:nemesis`"));
+            }
+            self.add_nemesis(line, time, function);
+            return Ok(());
+        };
+        // The other types say all there is to say about an outcome, and their further fields describe the error.
+        if kind == "invoke" || kind == "ok" {
+            check_fields(line, map)?;
+        }
+        self.add(&JepsenEvent {
+            line,
+            process,
+            kind,
+            function,
+            key: field("key"),
+            value: field("value"),
+            can_report_mismatch: false,
+            time,
+        })
     }
 
     /// Parses one line of a Jepsen text log, and records the event in it. Lines without an event are skipped.
@@ -217,35 +232,34 @@ impl Pairing {
     /// An event stands at the end of its line. It consists of a process, a type, a function, a value and an optional
     /// error.
     fn read_log_line(&mut self, line: usize, text: &str) -> Result<(), FormatError> {
-        let (mut process, mut rest) = first_word(text);
-        let kind = loop {
-            let (word, after) = first_word(rest);
-            rest = after;
-            match word {
-                "" => return Ok(()),
-                kind if TYPES.contains(&kind) => break &kind[1..],
-                other => process = other,
-            }
+        let Some(([process, kind, function], rest)) = find_event(text) else {
+            return check_no_event(line, text);
         };
-        let (function, rest) = first_word(rest);
-        let Some(function) = function.strip_prefix(':') else { return Ok(()) };
         if process == ":nemesis" {
             self.add_nemesis(line, None, function);
+            return Ok(());
         }
-        let Ok(process) = process.parse() else { return Ok(()) };
+        let Ok(process) = process.parse() else { return check_no_event(line, text) };
         // Otherwise, the last line of a log that was cut off could become a read of `nil`.
         if skip_blanks(rest).is_empty() {
             return Err(invalid(line, "the event has no value"));
         }
         let (value, error) = parse(line, rest)?;
+        if matches!(kind, "invoke" | "ok") && !skip_blanks(error).is_empty() {
+            return Err(invalid(
+                line,
+                "the event has more than one value; write a key and its value as [key value]",
+            ));
+        }
         // A failure may also show its error in place of its value.
-        let can_report_mismatch = error.trim().is_empty() && !matches!(value, Edn::Key(_) | Edn::Str(_));
+        let can_report_mismatch = error.trim().is_empty() && matches!(value, Edn::Vector(_) | Edn::List(_));
         self.add(&JepsenEvent {
             line,
             process,
             kind,
             function,
-            value: &value,
+            key: None,
+            value: Some(&value),
             can_report_mismatch,
             time: None,
         })
@@ -269,28 +283,41 @@ impl Pairing {
         let line = event.line;
         let client = event.process;
         let now = self.advance(line, event.time);
+        self.latest_time = self.latest_time.max(event.time);
         match (event.kind, self.open.remove(&client)) {
             ("invoke", None) => {
+                let call = RegisterCall::of(event).map_err(|why| invalid(line, why))?;
+                if *self.has_keys.get_or_insert(call.key.is_some()) != call.key.is_some() {
+                    return Err(invalid(line, "some operations name their register, and others do not"));
+                }
                 let operation = Operation {
                     line,
                     client,
                     session: None,
-                    op: request(event).map_err(|why| invalid(line, why))?,
+                    op: call.request(),
                     consistency: Consistency::Linearizable,
                     node: None,
                     invoked: now,
                     completed: None,
                     outcome: CallOutcome::Unknown("never returned".to_owned()),
                 };
-                self.open.insert(client, operation);
+                self.open.insert(client, Invoked { operation, call, latest_time: self.latest_time });
             }
-            ("invoke", Some(open)) => {
-                let why = format!("process {client} has not completed its operation of line {}", open.line);
+            ("invoke", Some(Invoked { operation, .. })) => {
+                let why =
+                    format!("process {client} has not completed its operation of line {}", operation.line);
                 return Err(invalid(line, why));
             }
-            (_, Some(open)) => {
-                let outcome = outcome(&open.op, event).map_err(|why| invalid(line, why))?;
-                self.history.operations.push(Operation { completed: Some(now), outcome, ..open });
+            (_, Some(Invoked { operation, call, latest_time })) => {
+                // A process reads the clock before it records an event, so neighbours may have their times swapped. But
+                // an operation cannot end before an event that was recorded before the operation began.
+                if event.time.is_some() && event.time < latest_time {
+                    let why =
+                        "by its `:time`, this operation ended before earlier lines: sort the events by time";
+                    return Err(invalid(line, why));
+                }
+                let outcome = call.outcome(event).map_err(|why| invalid(line, why))?;
+                self.history.operations.push(Operation { completed: Some(now), outcome, ..operation });
             }
             (_, None) => return Err(invalid(line, format!("process {client} has invoked no operation"))),
         }
@@ -298,79 +325,66 @@ impl Pairing {
     }
 }
 
+/// Refuses a map with an unknown field, which could name a register, a condition or a result.
+fn check_fields(line: usize, map: &Edn<'_>) -> Result<(), FormatError> {
+    let Edn::Map(fields) = map else { return Ok(()) };
+    for field in fields.keys() {
+        if !matches!(field, Edn::Key(name) if FIELDS.contains(&&**name) || REMARKS.contains(&&**name)) {
+            let why = format!(
+                "unknown field `{}`: rename it to `:key` if it names the register, or remove it if it has no bearing \
+                 on the verdict",
+                field.to_string().escape_debug()
+            );
+            return Err(invalid(line, why));
+        }
+    }
+    Ok(())
+}
+
+/// Finds the process, the type and the function in a line of a log. Returns them, the latter two without their colons,
+/// and the rest of the line.
+fn find_event(text: &str) -> Option<([&str; 3], &str)> {
+    let (mut process, mut rest) = first_word(text);
+    while !rest.is_empty() {
+        let (word, after) = first_word(rest);
+        if TYPES.contains(&word) {
+            let (function, value) = first_word(after);
+            return Some(([process, &word[1..], function.strip_prefix(':')?], value));
+        }
+        process = word;
+        rest = after;
+    }
+    None
+}
+
+/// Refuses a line of a log that has no valid event, but looks like an operation on a register.
+fn check_no_event(line: usize, text: &str) -> Result<(), FormatError> {
+    let words: Vec<&str> = text.split_whitespace().collect();
+    let is_type = |word: &str| TYPES.iter().any(|kind| kind[1..] == *word.trim_start_matches(':'));
+    let is_function = |word: &str| FUNCTIONS.contains(&word.trim_start_matches(':'));
+    let is_garbled = |words: &[&str]| {
+        let has_process = words[0].parse::<u64>().is_ok();
+        match (is_type(words[1]), is_function(words[2])) {
+            (true, true) => has_process || words[1].starts_with(':'),
+            (false, true) => has_process && words[2].starts_with(':'),
+            (true, false) => has_process && words[1].starts_with(':'),
+            (false, false) => false,
+        }
+    };
+    // The analysis at the end of a log also shows operations as maps, but inside other collections.
+    let is_map = text.starts_with(['{', '#'])
+        && parse(line, text).is_ok_and(|(value, _)| {
+            let map = if let Edn::Tagged(_, inner) = &value { inner } else { &value };
+            map.get(&Edn::key("process")).is_some()
+        });
+    if is_map || words.windows(3).any(is_garbled) {
+        return Err(invalid(line, "an event in a log has the form `3 :invoke :write 1`"));
+    }
+    Ok(())
+}
+
 /// The first word of a text, and the rest.
 fn first_word(text: &str) -> (&str, &str) {
     let text = text.trim_start();
     text.split_once(char::is_whitespace).unwrap_or((text, ""))
-}
-
-fn pair<'a, 'e>(value: &'a Edn<'e>) -> Option<(&'a Edn<'e>, &'a Edn<'e>)> {
-    let (Edn::Vector(items) | Edn::List(items)) = value else { return None };
-    if let [first, second] = &items[..] { Some((first, second)) } else { None }
-}
-
-/// The content of a register, as its text in EDN. `nil` is a register without content.
-fn content(value: &Edn<'_>) -> Result<Option<Bytes>, String> {
-    match value {
-        Edn::Nil => Ok(None),
-        Edn::Int(_) | Edn::Str(_) | Edn::Key(_) | Edn::Bool(_) => Ok(Some(value.to_string().into())),
-        _ => Err("a register holds an integer, a string, a keyword, a boolean or nil".to_owned()),
-    }
-}
-
-/// Returns the key of the register that an event concerns, and the event's value without that key. In a history with
-/// several registers, Jepsen writes values as `[key value]`.
-fn register_of<'a>(event: &JepsenEvent<'a>) -> Result<(Bytes, &'a Edn<'a>), String> {
-    match pair(event.value).filter(|(_, own)| event.function != "cas" || pair(own).is_some()) {
-        Some((key, own)) => Ok((content(key)?.ok_or("the key of a register cannot be nil")?, own)),
-        None => Ok((REGISTER.into(), event.value)),
-    }
-}
-
-fn request(event: &JepsenEvent<'_>) -> Result<Op, String> {
-    if !["read", "write", "cas"].contains(&event.function) {
-        return Err(format!(
-            "only :read, :write and :cas can be checked, not :{}",
-            event.function.escape_debug()
-        ));
-    }
-    let (key, value) = register_of(event)?;
-    let put = |value| PutRequest { key: key.clone(), value, ..PutRequest::default() };
-    let delete = DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() };
-    Ok(match event.function {
-        "read" => Op::Range(RangeRequest { key, ..RangeRequest::default() }),
-        "write" => content(value)?.map_or(Op::DeleteRange(delete), |value| Op::Put(put(value))),
-        _ => {
-            let (old, new) = pair(value).ok_or("the value of :cas must be [old new]")?;
-            let write = content(new)?.map_or(TxnOp::DeleteRange(delete), |value| TxnOp::Put(put(value)));
-            let target = content(old)?.map_or(CompareTarget::Version(0), CompareTarget::Value);
-            let compare = Compare { result: CompareResult::Equal, target, key, range_end: Bytes::new() };
-            Op::Txn(TxnRequest { compare: vec![compare], success: vec![write], failure: Vec::new() })
-        }
-    })
-}
-
-/// The outcome of an operation, according to the event that completes it. As in Porcupine, a compare-and-set that fails
-/// without an error has found another value.
-fn outcome(op: &Op, event: &JepsenEvent<'_>) -> Result<CallOutcome, String> {
-    let swapped = |succeeded| Response::Txn(TxnResponse { succeeded, ..TxnResponse::default() });
-    Ok(CallOutcome::Ok(match (event.kind, event.function, op) {
-        ("info", ..) => return Ok(CallOutcome::Unknown("Jepsen's :info".to_owned())),
-        ("fail", "cas", Op::Txn(_)) if event.can_report_mismatch => swapped(false),
-        ("fail", ..) => return Ok(CallOutcome::Refused("Jepsen's :fail".to_owned())),
-        ("ok", "cas", Op::Txn(_)) => swapped(true),
-        ("ok", "write", Op::Put(_)) => Response::Put(PutResponse::default()),
-        ("ok", "write", Op::DeleteRange(_)) => Response::DeleteRange(DeleteRangeResponse::default()),
-        ("ok", "read", Op::Range(range)) => {
-            let (key, value) = register_of(event)?;
-            if key != range.key {
-                return Err("the read was invoked on another register".to_owned());
-            }
-            let kvs =
-                Vec::from_iter(content(value)?.map(|value| KeyValue { key, value, ..KeyValue::default() }));
-            Response::Range(RangeResponse { count: kvs.len() as i64, kvs, ..RangeResponse::default() })
-        }
-        ("ok", ..) => return Err("the process has invoked another function".to_owned()),
-        _ => return Err("`:type` must be :invoke, :ok, :fail or :info".to_owned()),
-    }))
 }
