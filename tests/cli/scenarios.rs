@@ -5,6 +5,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use consensusctl_check::{Consistency, History};
+use consensusctl_core::NodeId;
+
 use crate::support::{CommandOutput, Lab, Mode, Running, eventually, is_installed, signal};
 
 /// A command with its own directory for temporary files, so that the test can see what it leaves behind.
@@ -137,9 +140,123 @@ fn the_documented_scenario_runs_on_both_protocols_in_the_simulator_and_on_etcd()
     if is_installed("etcd", "etcd-server") {
         run(temp.path(), &["test", &mine, "--system", "etcd"]).ok();
         let report = fs::read_to_string(temp.path().join("_reports/etcd-my.html")).unwrap();
-        assert!(report.contains("is down") && report.contains("partition"), "the faults are shown");
+        assert!(report.contains("is down") && report.contains("<td>partition"), "the faults are shown");
     }
     assert_nothing_is_left(temp.path());
+}
+
+/// A follower is cut off, while the workload goes on at the others.
+const ISOLATION: &str = r#"steps = """
+wait 20 writes
+let alone = follower
+partition $alone
+expect refused $alone
+heal
+wait 20 writes
+"""
+[workload]
+rate = 100"#;
+
+fn read_history(path: impl AsRef<Path>) -> History {
+    History::read(&fs::read(path).unwrap()[..]).unwrap()
+}
+
+/// Checks that each node had a write and a linearizable read in progress or begun during the partition, from a client
+/// that calls no other node.
+#[track_caller]
+fn assert_each_node_is_called(history: &History, nodes: u64) {
+    let partition = history.facts.iter().find(|fact| fact.what.starts_with("partition")).unwrap();
+    let (from, until) = (partition.at, partition.until.unwrap());
+    assert!(until - from >= 2_000_000, "{partition:?}");
+    for node in NodeId::up_to(nodes).map(Some) {
+        let is_bound =
+            |client| history.operations.iter().all(|call| call.client != client || call.node == node);
+        let has_earlier_call =
+            |client| history.operations.iter().any(|call| call.client == client && call.invoked < from);
+        for is_read in [false, true] {
+            let is_called = history.operations.iter().any(|call| {
+                let is_during = call.invoked < until && call.completed > Some(from);
+                let is_wanted =
+                    call.op.is_read_only() == is_read && call.consistency == Consistency::Linearizable;
+                call.node == node
+                    && is_during
+                    && is_wanted
+                    && is_bound(call.client)
+                    && has_earlier_call(call.client)
+            });
+            assert!(is_called, "{}: {node:?}, is_read: {is_read}", history.header.source);
+        }
+    }
+}
+
+fn calls_each_node(subject: &[&str], nodes: u64) {
+    let temp = tempfile::tempdir().unwrap();
+    let mine = file(temp.path(), "my.toml", ISOLATION);
+    let args = ["test", &mine, "--output", "json", "--history", temp.path().to_str().unwrap()];
+    let printed = run(temp.path(), &[&args, subject].concat()).ok().stdout;
+    let report: serde_json::Value = serde_json::from_str(printed.lines().next().unwrap()).unwrap();
+    assert_each_node_is_called(&read_history(report["history"].as_str().unwrap()), nodes);
+    for node in 1..=nodes {
+        let calls = &report["calls"][node as usize];
+        assert!(
+            calls["node"] == node && calls["writes"] != 0 && calls["linearizable_reads"] != 0,
+            "{report:#}"
+        );
+    }
+    assert!(fs::read_to_string(report["report"].as_str().unwrap()).unwrap().contains("Calls by node"));
+}
+
+#[test]
+fn each_node_of_raft_is_called_even_while_it_is_cut_off() {
+    calls_each_node(&["--protocol", "raft"], 3);
+}
+
+#[test]
+fn each_node_of_pbft_is_called_even_while_it_is_cut_off() {
+    calls_each_node(&["--protocol", "pbft", "--in-process"], 4);
+}
+
+#[test]
+fn each_node_of_another_system_is_called_even_while_it_is_cut_off() {
+    if is_installed("etcd", "etcd-server") {
+        calls_each_node(&["--system", "etcd"], 3);
+    }
+}
+
+#[test]
+fn each_simulated_node_is_called_even_while_it_is_cut_off() {
+    let temp = tempfile::tempdir().unwrap();
+    let mine = file(temp.path(), "my.toml", ISOLATION);
+    let history = file(temp.path(), "history.jsonl", "");
+    for (protocol, nodes) in [("raft", 3), ("pbft", 4)] {
+        let sim = ["sim", "--scenario", &mine, "--protocol", protocol, "--seed", "1"];
+        run(temp.path(), &[&sim[..], &["--history", &history]].concat()).ok();
+        assert_each_node_is_called(&read_history(&history), nodes);
+        assert!(run(temp.path(), &sim).ok().stdout.contains(&format!("calls at node {nodes}")));
+    }
+}
+
+#[test]
+fn a_report_shows_a_fault_for_as_long_as_it_lasted_and_only_if_it_happened() {
+    let lab = Lab::up(1, Mode::InProcess);
+    let temp = tempfile::tempdir().unwrap();
+    let hooks = file(
+        temp.path(),
+        "hooks.toml",
+        "kill = 'true'\nstart = 'sleep 0.3'\npause = 'false'\nresume = 'true'",
+    );
+    let mine = file(temp.path(), "my.toml", "steps = \"\"\"\ncluster restart 1\npause 1\n\"\"\"");
+    let dir = temp.path().to_str().unwrap();
+    let ran = run(
+        temp.path(),
+        &["test", &mine, "--endpoints", &lab.address(1), "--hooks", &hooks, "--history", dir],
+    );
+    assert_eq!(ran.code, 1, "{ran:#?}");
+    let mut facts = read_history(temp.path().join("endpoints-my.jsonl")).facts;
+    facts.sort_by_key(|fact| fact.at);
+    let [down, failed] = &facts[..] else { panic!("{facts:#?}") };
+    assert_eq!((&*down.what, &*failed.what), ("node 1 is down", "`pause 1` fails"));
+    assert!(down.until.unwrap() - down.at >= 300_000, "{down:?}");
 }
 
 #[test]

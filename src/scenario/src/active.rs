@@ -1,6 +1,7 @@
-//! [`ActiveFaults`]: the faults that a script has begun and not ended.
+//! [`ActiveFaults`]: the faults that have begun and not ended, and the times of all faults so far.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::Duration;
 
 use consensusctl_core::NodeId;
@@ -10,11 +11,13 @@ use crate::{DiskFault, Fault, Partition, Process, View};
 /// A fault with its duration, for reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FaultSpan {
+    /// The kind of fault in a word, such as `partition`.
+    pub kind: &'static str,
     /// What the fault was, such as `node 2 is down`.
     pub what: String,
-    /// When the fault began, measured from the start of the script.
+    /// When the fault began.
     pub from: Duration,
-    /// When the fault ended, measured from the start of the script.
+    /// When the fault ended.
     pub until: Duration,
 }
 
@@ -32,8 +35,23 @@ enum Affected {
     Attack(NodeId),
 }
 
+impl Affected {
+    const fn kind(&self) -> &'static str {
+        match self {
+            Self::Partition => "partition",
+            Self::Links(_) => "link",
+            Self::Disk(_) => "disk",
+            Self::Paused(_) => "pause",
+            Self::Down(_) => "kill",
+            Self::Attack(_) => "byzantine",
+        }
+    }
+}
+
+/// Follows the commands that begin and end faults. A script does so to know what to heal, and an engine to report what it
+/// has done.
 #[derive(Debug, Default)]
-pub(crate) struct ActiveFaults {
+pub struct ActiveFaults {
     /// The active faults, each with its description and its start time.
     active: BTreeMap<Affected, (String, Duration)>,
     ended: Vec<FaultSpan>,
@@ -42,14 +60,20 @@ pub(crate) struct ActiveFaults {
 }
 
 impl ActiveFaults {
-    pub(crate) fn apply(&mut self, fault: &Fault, now: Duration) {
+    /// Records a command that was carried out `during` this time. What it begins counts from the start of that time, and
+    /// what it ends counts until the end.
+    pub fn apply(&mut self, fault: &Fault, during: Range<Duration>) {
         match fault {
             Fault::Kill { ids, .. } | Fault::Restart { ids, .. } => {
                 for &id in ids {
-                    self.set(Affected::Paused(id), None, now);
-                    self.active.entry(Affected::Down(id)).or_insert((format!("node {id} is down"), now));
+                    self.set(Affected::Paused(id), None, &during);
+                    let what = match fault {
+                        Fault::Restart { rolling: true, .. } => format!("node {id} is in a rolling restart"),
+                        _ => format!("node {id} is down"),
+                    };
+                    self.active.entry(Affected::Down(id)).or_insert((what, during.start));
                     if matches!(fault, Fault::Restart { .. }) {
-                        self.set(Affected::Down(id), None, now);
+                        self.set(Affected::Down(id), None, &during);
                         self.may_have_failed.remove(&id);
                     }
                 }
@@ -57,41 +81,50 @@ impl ActiveFaults {
             Fault::Pause { ids } | Fault::Resume { ids } => {
                 for &id in ids {
                     let what = matches!(fault, Fault::Pause { .. }).then(|| format!("node {id} is paused"));
-                    self.set(Affected::Paused(id), what, now);
+                    self.set(Affected::Paused(id), what, &during);
                 }
             }
             Fault::Partition(partition) => {
                 let what = (!partition.is_healed()).then(|| format!("partition {partition}"));
-                self.set(Affected::Partition, what, now);
+                self.set(Affected::Partition, what, &during);
             }
             Fault::Link(link) => {
-                self.set(Affected::Links(link.to_string()), Some(format!("links {link}")), now);
+                self.set(Affected::Links(link.to_string()), Some(format!("links {link}")), &during);
             }
-            Fault::HealLinks => self.end(|affected| matches!(affected, Affected::Links(_)), now),
+            Fault::HealLinks => self.end(|affected| matches!(affected, Affected::Links(_)), during.end),
             Fault::Disk { ids, fault } => {
                 for &id in ids {
                     let what = (*fault != DiskFault::Ok).then(|| format!("disk of node {id}: {fault}"));
-                    self.set(Affected::Disk(id), what, now);
+                    self.set(Affected::Disk(id), what, &during);
                 }
                 self.may_have_failed
                     .extend(ids.iter().filter(|_| matches!(fault, DiskFault::Fail | DiskFault::Full)));
             }
             Fault::SetAttack { ids, attack } => {
                 for &id in ids {
-                    self.set(Affected::Attack(id), attack.as_ref().map(|_| format!("node {id} lies")), now);
+                    self.set(
+                        Affected::Attack(id),
+                        attack.as_ref().map(|_| format!("node {id} lies")),
+                        &during,
+                    );
                 }
             }
         }
     }
 
-    fn set(&mut self, affected: Affected, what: Option<String>, now: Duration) {
-        self.end(|other| *other == affected, now);
-        self.active.extend(what.map(|what| (affected, (what, now))));
+    fn set(&mut self, affected: Affected, what: Option<String>, during: &Range<Duration>) {
+        self.end(|other| *other == affected, during.end);
+        self.active.extend(what.map(|what| (affected, (what, during.start))));
     }
 
     fn end(&mut self, ends: impl Fn(&Affected) -> bool, until: Duration) {
         let ended = self.active.extract_if(.., |affected, _| ends(affected));
-        self.ended.extend(ended.map(|(_, (what, from))| FaultSpan { what, from, until }));
+        self.ended.extend(ended.map(|(affected, (what, from))| FaultSpan {
+            kind: affected.kind(),
+            what,
+            from,
+            until,
+        }));
     }
 
     /// Returns the commands that end all active faults. Attacks are ended only if `ends_attacks` is set.
@@ -124,7 +157,7 @@ impl ActiveFaults {
     }
 
     /// All faults so far. Faults that are still active count as ending now.
-    pub(crate) fn into_spans(mut self, now: Duration) -> Vec<FaultSpan> {
+    pub fn into_spans(mut self, now: Duration) -> Vec<FaultSpan> {
         self.end(|_| true, now);
         self.ended
     }

@@ -42,7 +42,7 @@ mod writer;
 use std::fmt;
 use std::time::Duration;
 
-pub use active::FaultSpan;
+pub use active::{ActiveFaults, FaultSpan};
 use consensusctl_core::NodeId;
 use consensusctl_core::text::joined;
 pub use faults::attack::AttackSpec;
@@ -69,6 +69,10 @@ pub const STEP_TIMEOUT: Duration = Duration::from_mins(1);
 /// How long a client of `[workload]` keeps repeating a call on our own protocols. This outlasts a fault and the
 /// following election, so that few calls end with an unknown outcome.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(20);
+/// The shortest mean time between two calls of a client that is bound to a node, so that such clients add little load.
+pub const MIN_BOUND_CLIENT_INTERVAL: Duration = Duration::from_millis(10);
+/// How long a client that is bound to a node pauses after a call has failed.
+pub const BOUND_CLIENT_BACKOFF: Duration = Duration::from_millis(250);
 
 /// How long a client of `[workload]` waits for the first attempt of a call, before the client tries another node.
 pub const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);

@@ -13,8 +13,8 @@ use crate::performance::Meter;
 use crate::random::RandomArgs;
 use crate::step::{Instruction, ScriptStep, StepContext, Unclear, WaitCondition, WindowKind, is_in_name};
 use crate::{
-    Action, AttackSpec, ClientKind, Failure, Fault, FaultSpan, Invalid, Mistake, Process, Result, Scenario,
-    View, WriteEvent, Writer,
+    Action, AttackSpec, ClientKind, Failure, Fault, Invalid, Mistake, Process, Result, Scenario, View,
+    WriteEvent, Writer,
 };
 
 /// The number of the random number stream from which random faults are drawn. The simulator's own streams have lower
@@ -160,7 +160,10 @@ impl Script {
         }
         let mut faults = ActiveFaults::default();
         let ids = scenario.cluster.malicious.keys().copied().collect();
-        faults.apply(&Fault::SetAttack { ids, attack: Some(AttackSpec::always(None)) }, Duration::ZERO);
+        faults.apply(
+            &Fault::SetAttack { ids, attack: Some(AttackSpec::always(None)) },
+            Duration::ZERO..Duration::ZERO,
+        );
         Self {
             meter: Meter::new(targets, engine.fault_model),
             engine,
@@ -269,11 +272,6 @@ impl Script {
         self.evaluated.take()
     }
 
-    /// All faults so far, with their durations.
-    pub fn into_spans(self, now: Duration) -> Vec<FaultSpan> {
-        self.faults.into_spans(now)
-    }
-
     /// Takes the next action of the current step, skipping pauses and resumes that would affect no node.
     fn next_action(&mut self, view: &View) -> Option<Action> {
         loop {
@@ -290,7 +288,7 @@ impl Script {
                 }
             }
             if let Action::Fault(fault) = &action {
-                self.faults.apply(fault, view.now);
+                self.faults.apply(fault, view.now..view.now);
             }
             return Some(action);
         }

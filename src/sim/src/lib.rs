@@ -89,6 +89,7 @@ pub use coverage::Coverage;
 pub use exhaustive::cluster::{NodeAction, Place, Reaction, SteppedCluster};
 pub use exhaustive::{Bounds, Counterexample, Explored};
 pub use faults::FaultMix;
+pub use nemesis::fault_log::{FaultOrigin, InjectedFault};
 pub use nemesis::schedule::{Injection, Target};
 pub use run::{Failure, RunOptions, RunReport};
 pub use search::causality::{Chance, Chances, MOST_RUNS, analyze_causality};

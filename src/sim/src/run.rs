@@ -15,6 +15,7 @@ use serde::Serialize;
 
 use crate::coverage::Coverage;
 use crate::faults::FaultMix;
+use crate::nemesis::fault_log::{FaultOrigin, InjectedFault};
 use crate::nemesis::schedule::Injection;
 use crate::session::link::Link;
 use crate::stats::Stats;
@@ -191,7 +192,10 @@ pub struct RunReport {
     pub failure: Option<Failure>,
     /// The reason why the clients' history could not be judged correct or incorrect, if that happened.
     pub unknown: Option<String>,
-    /// The faults that were due before the end.
+    /// The faults that have happened, in the order in which they began. The faults of an interactive run are only in its
+    /// trace.
+    pub faults: Vec<InjectedFault>,
+    /// The part of the schedule that was due before the end, whether or not its faults have happened.
     pub schedule: Vec<Injection>,
     /// The faults of `schedule` as they were planned, before their targets were known.
     pub(crate) planned: Vec<Injection>,
@@ -268,6 +272,7 @@ pub(crate) fn report<P: Simulated, W: Workload>(
         unknown: None,
         schedule: world.plan.schedule.iter().filter(|injection| injection.at <= world.now).cloned().collect(),
         planned,
+        faults: std::mem::take(&mut world.injected.log).finish(world.now),
         coverage: std::mem::take(&mut world.observed.coverage),
         trace: world.trace.take(),
         earlier_roles: world.trace.earlier_roles(),
@@ -275,6 +280,9 @@ pub(crate) fn report<P: Simulated, W: Workload>(
         evidence: Vec::new(),
         history: History::default(),
     };
+    for fault in report.faults.iter().filter(|fault| fault.origin != FaultOrigin::Lasting) {
+        *report.stats.injected.entry(fault.kind).or_default() += 1;
+    }
     if world.trace.is_on() {
         // After a failed assertion, a replica may be in no state to describe itself. The report then has no scene.
         let _ = catching(|| {

@@ -61,7 +61,9 @@ pub struct Stats {
     pub changes_watched: u64,
     /// The number of times that a simulated client acquired a lock.
     pub locks_taken: u64,
-    /// Injected faults, by name.
+    /// The calls of the history that went to a single node, by the node's id.
+    pub calls: BTreeMap<u64, u64>,
+    /// Injected faults by name, without those that stay until the end of a run.
     pub injected: BTreeMap<&'static str, u64>,
     /// How often each [probe](consensusctl_core::simulation::Probe) was reached, if at all.
     pub probes: BTreeMap<&'static str, u64>,
@@ -101,6 +103,9 @@ impl Stats {
         ];
         for (sum, count) in pairs {
             *sum += count;
+        }
+        for (node, count) in &other.calls {
+            *self.calls.entry(*node).or_default() += count;
         }
         for (fault, count) in &other.injected {
             *self.injected.entry(fault).or_default() += count;

@@ -74,6 +74,66 @@ fn sim(args: &[&str]) -> std::process::Output {
     Command::new(env!("CARGO_BIN_EXE_consensusctl")).args(quick).args(args).output().unwrap()
 }
 
+/// Runs `sim --html`, and returns the data of the page and the events of the run's faults, crashes and starts.
+fn picture(args: &[&str]) -> (Value, Vec<Value>) {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_consensusctl"));
+    command.args(["sim", "--trace", "--output", "json", "--html"]).arg(file.path()).args(args);
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let page = std::fs::read_to_string(file.path()).unwrap();
+    let (_, rest) = page.split_once("id=\"data\">").unwrap();
+    let (data, _) = rest.split_once("</script>").unwrap();
+    let mut events = objects(&String::from_utf8(output.stdout).unwrap());
+    events.retain(|event| ["scheduled", "started"].iter().any(|name| event["type"] == *name));
+    (serde_json::from_str(data).unwrap(), events)
+}
+
+#[test]
+fn a_picture_shows_the_faults_that_happened_when_they_happened() {
+    let mut kills = 0;
+    for seed in ["42", "43", "44"] {
+        let (data, events) = picture(&["--seed", seed, "--nodes", "3", "--time", "12s", "--rate", "10"]);
+        let is_injection = |event: &&Value| event["text"].as_str().unwrap().starts_with("✗ #");
+        let injections: Vec<&Value> = events.iter().filter(is_injection).collect();
+        let bars = data["overview"]["faults"].as_array().unwrap();
+        assert_eq!(bars.len(), injections.len(), "seed {seed}");
+        for event in injections {
+            let number = event["text"].as_str().unwrap().split(' ').nth(1).unwrap();
+            let bar = bars
+                .iter()
+                .find(|bar| bar["text"].as_str().unwrap().starts_with(&format!("{number} ")))
+                .unwrap();
+            assert_eq!(bar["from_us"], event["at_us"], "seed {seed}: {bar}");
+            if ["kill", "power-loss", "torn-writes"].iter().any(|kind| bar["kind"] == *kind) {
+                let is_restart = |other: &&Value| {
+                    let is_later = other["at_us"].as_u64() > event["at_us"].as_u64();
+                    other["type"] == "started" && other["node"] == event["node"] && is_later
+                };
+                let end = events
+                    .iter()
+                    .find(is_restart)
+                    .map_or(&data["overview"]["length_us"], |start| &start["at_us"]);
+                assert_eq!(bar["to_us"], *end, "seed {seed}: {bar}");
+                kills += 1;
+            }
+        }
+    }
+    assert!(kills > 0);
+}
+
+#[test]
+fn a_picture_of_a_scenario_has_one_bar_from_a_fault_to_its_healing() {
+    let file = tempfile::NamedTempFile::with_suffix(".toml").unwrap();
+    std::fs::write(&file, "steps = \"\"\"\npause 2\nwait 1s\nheal\n\"\"\"\n[workload]\nrate = 10").unwrap();
+    let (data, events) = picture(&["--scenario", file.path().to_str().unwrap(), "--seed", "1"]);
+    let steps: Vec<_> = events.iter().filter(|event| event["type"] == "scheduled").collect();
+    let bar = serde_json::json!({
+        "kind": "pause", "from_us": steps[0]["at_us"], "to_us": steps[1]["at_us"], "text": data["overview"]["faults"][0]["text"],
+    });
+    assert_eq!(data["overview"]["faults"], serde_json::json!([bar]));
+}
+
 #[test]
 fn shards_divide_the_seeds_among_them() {
     let part = |shard| {

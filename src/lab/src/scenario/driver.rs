@@ -7,7 +7,9 @@ use std::time::Duration;
 use consensusctl_check::{Header, History};
 use consensusctl_cluster::{Error, wait_for_interrupt};
 use consensusctl_core::SuggestedCommand;
-use consensusctl_scenario::{Action, Failure, Next, Scenario, Script, View};
+use consensusctl_scenario::{
+    Action, ActiveFaults, AttackSpec, Failure, Fault, FaultSpan, Next, Scenario, Script, View,
+};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -149,25 +151,35 @@ impl ScenarioRun<'_> {
         harness: &mut impl Harness,
         clients: &mut ScenarioClients,
     ) -> Result<Option<Failure>, RunError> {
-        let result = self.until_interrupted(Box::pin(self.run_rounds(harness, clients))).await;
+        let mut faults = ActiveFaults::default();
+        let ids = self.scenario.cluster.malicious.keys().copied().collect();
+        let from_the_start = Fault::SetAttack { ids, attack: Some(AttackSpec::always(None)) };
+        faults.apply(&from_the_start, Duration::ZERO..Duration::ZERO);
+        let result = self.until_interrupted(Box::pin(self.run_rounds(harness, clients, &mut faults))).await;
         clients.abort().await;
+        for span in faults.into_spans(clients.journal.elapsed()) {
+            clients.journal.fault(span);
+        }
         Ok(result?.err())
     }
 
     /// Runs the steps once, or as often as the run's duration demands, and then checks the final state.
-    async fn run_rounds(&self, harness: &mut impl Harness, clients: &mut ScenarioClients) -> StepResult {
+    async fn run_rounds(
+        &self,
+        harness: &mut impl Harness,
+        clients: &mut ScenarioClients,
+        faults: &mut ActiveFaults,
+    ) -> StepResult {
         for (kind, count) in &self.scenario.workload.clients {
             clients.start(*kind, *count).await?;
         }
+        clients.bind_to_members().await?;
         for round in 0.. {
             let seed = self.setup.seed.wrapping_add(round);
             let mut script = Script::new(self.scenario, self.subject.engine(), seed);
-            let result = self.follow(&mut script, harness, clients).await;
-            let step = script.step();
-            let now = clients.journal.elapsed();
-            script.into_spans(now).into_iter().for_each(|span| clients.journal.fault(span));
-            result.map_err(|failure| Failure { step, ..failure })?;
-            if self.setup.duration.is_none_or(|duration| now >= duration) {
+            let result = self.follow(&mut script, harness, clients, faults).await;
+            result.map_err(|failure| Failure { step: script.step(), ..failure })?;
+            if self.setup.duration.is_none_or(|duration| clients.journal.elapsed() >= duration) {
                 break;
             }
         }
@@ -180,6 +192,7 @@ impl ScenarioRun<'_> {
         script: &mut Script,
         harness: &mut impl Harness,
         clients: &mut ScenarioClients,
+        faults: &mut ActiveFaults,
     ) -> StepResult {
         let journal = Arc::clone(&clients.journal);
         loop {
@@ -196,10 +209,13 @@ impl ScenarioRun<'_> {
                     drop(timeout(IDLE_POLL_INTERVAL, journal.wait_for_writes(total)).await);
                 }
                 (Next::Do(action), _) => {
-                    let done = timeout(ACTION_TIMEOUT, perform(action, harness, clients)).await;
-                    done.map_err(|_| {
-                        Failure::new("the step ends", format!("not within {ACTION_TIMEOUT:?}"))
-                    })??;
+                    let began = journal.elapsed();
+                    let done = timeout(ACTION_TIMEOUT, perform(action.clone(), harness, clients)).await;
+                    let too_slow = || Failure::new("the step ends", format!("not within {ACTION_TIMEOUT:?}"));
+                    let done = done.unwrap_or_else(|_| Err(too_slow()));
+                    record(&action, began, done.is_ok(), &journal, faults);
+                    done?;
+                    clients.bind_to_members().await?;
                 }
             }
         }
@@ -212,11 +228,37 @@ async fn perform(action: Action, harness: &mut impl Harness, clients: &mut Scena
         Action::StartWriter(node, writer) => return clients.start_writer(*node, *writer).await,
         Action::ExpectServed(ids) => return clients.expect_served(ids).await,
         Action::ExpectRefused(ids) => return clients.expect_refused(ids).await,
-        Action::Fault(consensusctl_scenario::Fault::Resume { ids }) => clients.send_reads(ids).await?,
-        Action::Fault(_) | Action::Lesson(_) => {}
-        Action::Scale(nodes) => clients.journal.fact(format!("cluster scale {nodes}")),
-        Action::Replace(id) => clients.journal.fact(format!("member replace {id}")),
-        Action::Run(words) => clients.journal.fact(words.join(" ")),
+        Action::Fault(Fault::Resume { ids }) => clients.send_reads(ids).await?,
+        Action::Fault(Fault::SetAttack { ids, attack: Some(_) }) => clients.unbind_from(ids).await?,
+        Action::Fault(_) | Action::Lesson(_) | Action::Scale(_) | Action::Replace(_) | Action::Run(_) => {}
     }
     harness.perform(action, clients).await
+}
+
+/// Records for the report what an action that has just ended did to the cluster.
+fn record(
+    action: &Action,
+    began: Duration,
+    has_succeeded: bool,
+    journal: &Journal,
+    faults: &mut ActiveFaults,
+) {
+    let until = journal.elapsed();
+    let what = match action {
+        Action::Fault(fault) if has_succeeded => return faults.apply(fault, began..until),
+        Action::Fault(fault) => fault.to_string(),
+        Action::Scale(nodes) => format!("cluster scale {nodes}"),
+        Action::Replace(id) => format!("member replace {id}"),
+        Action::Run(words) => words.join(" "),
+        Action::Start(..)
+        | Action::StartWriter(..)
+        | Action::ExpectServed(_)
+        | Action::ExpectRefused(_)
+        | Action::Lesson(_) => return,
+    };
+    if has_succeeded {
+        journal.fault(FaultSpan { kind: "step", what, from: began, until });
+    } else {
+        journal.fact(format!("`{what}` fails"));
+    }
 }

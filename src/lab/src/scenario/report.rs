@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use consensusctl_check::{Explanation, Summary, Verdict};
+use consensusctl_check::{Calls, Explanation, Summary, Verdict};
 use consensusctl_core::SuggestedCommand;
 use consensusctl_scenario::Failure;
 use serde::Serialize;
@@ -65,6 +65,8 @@ pub struct ScenarioReport {
     pub operations: usize,
     /// The number of acknowledged writes.
     pub acknowledged: u64,
+    /// The calls that went to each node, and those of the clients that may call any node.
+    pub calls: Vec<Calls>,
     /// How the nodes' resources have grown. Empty unless the run had a duration.
     pub growth: Vec<Growth>,
     /// What was found on the cluster when the script failed.
@@ -87,6 +89,7 @@ struct JsonReport<'a> {
     seconds: f64,
     operations: usize,
     acknowledged: u64,
+    calls: &'a [Calls],
     growth: &'a [Growth],
     seed: u64,
     outside_the_fault_model: Option<&'a str>,
@@ -116,6 +119,7 @@ impl Serialize for ScenarioReport {
             seconds: self.took.as_secs_f64(),
             operations: self.operations,
             acknowledged: self.acknowledged,
+            calls: &self.calls,
             growth: &self.growth,
             seed: self.seed,
             outside_the_fault_model: self.outside_the_fault_model.as_deref(),
@@ -134,8 +138,10 @@ impl Serialize for ScenarioReport {
 }
 
 /// Aligns the cells of a row. The widths are fixed, because each row is printed as soon as its scenario has ended.
-fn table_row([result, protocol, scenario, time, operations]: [&str; 5]) -> String {
-    format!("{result:<8} {protocol:<8} {scenario:<40} {time:>7}  {operations:>10}")
+fn table_row([result, protocol, scenario, time, operations, calls]: [&str; 6]) -> String {
+    format!("{result:<8} {protocol:<8} {scenario:<40} {time:>7}  {operations:>10}  {calls}")
+        .trim_end()
+        .to_owned()
 }
 
 impl ScenarioReport {
@@ -158,18 +164,21 @@ impl ScenarioReport {
 
     /// The header of a table whose rows are [lines](Self::line).
     pub fn table_header() -> String {
-        table_row(["RESULT", "PROTOCOL", "SCENARIO", "TIME", "OPERATIONS"])
+        table_row(["RESULT", "PROTOCOL", "SCENARIO", "TIME", "OPERATIONS", "AT EACH NODE"])
     }
 
     /// A summary in one line.
     pub fn line(&self) -> String {
         let time = format!("{:.1} s", self.took.as_secs_f64());
+        let at_node = |calls: &Calls| Some(format!("{}:{}", calls.node?, calls.total()));
+        let calls: Vec<String> = self.calls.iter().filter_map(at_node).collect();
         table_row([
             self.outcome().name(),
             &self.protocol,
             &self.scenario,
             &time,
             &self.operations.to_string(),
+            &calls.join(" "),
         ])
     }
 
@@ -234,6 +243,7 @@ impl ScenarioReport {
 #[cfg(test)]
 mod tests {
     use consensusctl_check::Rule;
+    use consensusctl_core::NodeId;
 
     use super::*;
 
@@ -252,6 +262,12 @@ mod tests {
             verdict,
             operations: 42,
             acknowledged: 40,
+            calls: vec![Calls {
+                node: Some(NodeId(2)),
+                writes: 5,
+                linearizable_reads: 4,
+                ..Calls::default()
+            }],
             growth: Vec::new(),
             diagnostics: None,
             directory: (!passed).then(|| "/kept/here".into()),
@@ -273,7 +289,7 @@ mod tests {
         let report = report(None, Verdict::Passed(Summary::default()));
         assert_eq!(report.outcome(), TestResult::Passed);
         assert!(report.line().starts_with("passed   raft     chaos/pause "), "{}", report.line());
-        assert!(report.line().ends_with("1.5 s          42"), "{}", report.line());
+        assert!(report.line().ends_with("1.5 s          42  2:9"), "{}", report.line());
         assert_eq!(report.failure_details(), "");
     }
 

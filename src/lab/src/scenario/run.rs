@@ -54,6 +54,7 @@ pub async fn run(
         further,
         operations: history.operations.len(),
         acknowledged: history.operations.iter().filter(is_write).count() as u64,
+        calls: history.calls(),
         diagnostics: ended.diagnostics,
         directory: None,
         history: None,

@@ -34,8 +34,10 @@ pub struct Overview {
     pub verdict: String,
     /// The length of the run, in microseconds.
     pub length_us: u64,
-    /// The faults that the run has scheduled. If there are none, the page takes the faults from the events.
-    pub faults: Vec<PicturedFault>,
+    /// The faults that were injected. With `None`, the page takes them from the events.
+    pub faults: Option<Vec<PicturedFault>>,
+    /// The faults that began when the others ended, and stayed until the end of the run.
+    pub lasting: Vec<PicturedFault>,
 }
 
 /// A fault as a bar in an [`Overview`].

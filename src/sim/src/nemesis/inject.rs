@@ -61,19 +61,18 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if self.progress.calm.is_some() {
             return Ok(());
         }
-        let scheduled = self.plan.schedule[position].clone();
-        let injection = Injection { at: self.now, ..scheduled };
+        let injection = Injection { at: self.now, ..self.plan.schedule[position].clone() };
         let n = match injection.target {
             Target::Leader => self.leader().unwrap_or(0),
             Target::Node(n) => n,
         };
+        let running = (0..self.nodes.len()).filter(|n| self.nodes[*n].replica.is_some()).collect();
         let mut rng = Rng::new(injection.seed, 1);
         if !self.begin(n, &injection, &mut rng)? {
             return Ok(());
         }
-        *self.observed.stats.injected.entry(injection.fault.name()).or_default() += 1;
-        self.trace_at(n, || FaultFact::Scheduled { fault: scheduled.to_string() });
-        self.workload.on_fault(self.now, scheduled.to_string());
+        self.injected.log.begin(&injection, n, running);
+        self.trace_at(n, || FaultFact::Scheduled { fault: injection.to_string() });
         self.plan.schedule[position].target = Target::Node(n);
         self.queue.at(self.now + injection.lasts, SimEvent::Heal(position));
         Ok(())
@@ -336,6 +335,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if self.progress.calm.is_some() {
             return;
         }
+        self.injected.log.on_heal(self.now, &injection, n);
         match injection.fault {
             FaultKind::Kill | FaultKind::PowerLoss | FaultKind::TornWrites => {
                 // The node was idle all the time, so it crashes now.
@@ -402,6 +402,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// Ends all faults, except that a minority of the nodes may stay down or cut off.
     pub(crate) fn calm_down(&mut self, mut rng: Rng) {
+        self.injected.log.on_calm(self.now);
         self.network.heal();
         for n in 0..self.nodes.len() {
             self.nodes[n].disk.set_capacity(None);
@@ -446,11 +447,13 @@ impl<P: Simulated, W: Workload> World<P, W> {
         for n in order.into_iter().take(rng.between(1, spare as u64) as usize) {
             if rng.chance(500) {
                 self.network.isolate(n);
+                self.injected.log.begin_lasting(self.now, FaultKind::Isolate, Some(n));
                 self.trace_at(n, || FaultFact::StaysCutOff);
             } else {
                 let crash = crash_by(FaultKind::PowerLoss, 0, rng);
                 self.crash(n, &crash);
                 self.nodes[n].availability = Availability::Retired;
+                self.injected.log.begin_lasting(self.now, FaultKind::PowerLoss, Some(n));
             }
         }
     }
@@ -489,6 +492,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             };
             self.network.begin(&injection, n);
             if self.will_suffice(&self.connected_nodes()) {
+                self.injected.log.begin_lasting(self.now, fault, (fault != FaultKind::Ring).then_some(n));
                 self.trace_at(n, || FaultFact::NetworkStaysFaulty { fault: fault.name().to_owned() });
             } else {
                 self.network.end(LASTING_FAULT);
@@ -497,9 +501,11 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if faults.has(FaultKind::SlowSync) && rng.chance(500) {
             self.nodes[n].storage.slow_sync =
                 rng.between(5_000, 40_000).min(P::slowest_sync(&self.plan.settings));
+            self.injected.log.begin_lasting(self.now, FaultKind::SlowSync, Some(n));
             self.trace_at(n, || FaultFact::DiskStaysSlow);
         }
         if faults.has(FaultKind::ClockRate) && rng.chance(500) {
+            self.injected.log.begin_lasting(self.now, FaultKind::ClockRate, None);
             for n in 0..self.nodes.len() {
                 self.nodes[n].clock.set(self.now, rng.between(800, 1250), 0);
                 self.reset_timer(n);

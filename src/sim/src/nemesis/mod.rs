@@ -1,5 +1,6 @@
 //! Faults: their schedule, and how each fault starts and ends.
 
+pub(crate) mod fault_log;
 mod inject;
 mod lies;
 mod plots;

@@ -16,6 +16,7 @@ use consensusctl_scenario::{
 };
 use consensusctl_telemetry::{FaultFact, Place};
 
+use super::fault_log::FaultLog;
 use super::inject::crash_by;
 use crate::RunOptions;
 use crate::faults::FaultMix;
@@ -61,11 +62,19 @@ pub(crate) struct Injected {
     pub(crate) links: Vec<LinkFault>,
     /// The nodes that were killed.
     pub(crate) stopped: BTreeSet<NodeId>,
+    /// All faults of the run, also those of a schedule. Empty in an interactive run.
+    pub(crate) log: FaultLog,
 }
 
 impl Injected {
     pub(crate) fn new(rng: Rng) -> Self {
-        Self { rng, partition: Partition::default(), links: Vec::new(), stopped: BTreeSet::new() }
+        Self {
+            rng,
+            partition: Partition::default(),
+            links: Vec::new(),
+            stopped: BTreeSet::new(),
+            log: FaultLog::default(),
+        }
     }
 }
 
@@ -294,7 +303,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 Ok(Next::Wait)
             };
         }
-        scripted.began.get_or_insert(self.now);
+        if scripted.began.is_none() {
+            scripted.began = Some(self.now);
+            W::bind_clients(self);
+        }
         let write_events = std::mem::take(&mut scripted.write_events);
         scripted.script.next(&View { write_events, ..view })
     }
@@ -337,10 +349,6 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     fn cause_for_script(&mut self, scripted: &Scripted, fault: &scenario::Fault) -> CheckResult {
-        let text = fault.to_string();
-        *self.observed.stats.injected.entry("steps").or_default() += 1;
-        self.trace_elsewhere(Place::World, || FaultFact::Scheduled { fault: text.clone() });
-        self.workload.on_fault(self.now, text);
         // The clients have chosen their nodes among the honest ones.
         if let scenario::Fault::SetAttack { ids, attack: Some(_) } = fault
             && positions(ids).any(|n| !self.nodes[n].byzantine)
@@ -348,6 +356,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
             let failure = Failure::new("it is known beforehand which nodes lie", "this loop is too long");
             return Err(scripted.violation(failure));
         }
+        self.injected.log.apply_step(self.now, fault);
+        self.trace_elsewhere(Place::World, || FaultFact::Scheduled { fault: fault.to_string() });
         self.cause(fault)
     }
 

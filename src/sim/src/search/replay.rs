@@ -8,7 +8,7 @@ use consensusctl_core::simulation::Probe;
 use consensusctl_core::text::joined;
 use consensusctl_scenario::{Invalid, Mistake, ReplaySection, ReplayedFault, Scenario};
 
-use crate::{FaultKind, FaultMix, Injection, RunOptions, Shrunk, Target};
+use crate::{FaultKind, FaultMix, FaultOrigin, Injection, RunOptions, Shrunk, Target};
 
 impl Shrunk {
     /// Returns the text of a scenario file that reproduces this simulation.
@@ -25,8 +25,13 @@ impl Shrunk {
         let nodes = report.participants.nodes;
         let mut steps = String::new();
         let mut schedule = String::new();
-        let mut moments: Vec<_> =
-            report.schedule.iter().flat_map(|injection| steps_of(injection, nodes)).collect();
+        let mut moments = Vec::new();
+        for injection in &report.schedule {
+            let origin = FaultOrigin::Schedule(injection.number);
+            if let Some(fault) = report.faults.iter().find(|fault| fault.origin == origin) {
+                moments.extend(steps_of(&Injection { at: fault.from, ..injection.clone() }, nodes));
+            }
+        }
         moments.sort_by_key(|(at, _)| *at);
         // Writing to a string cannot fail.
         for (at, step) in moments {

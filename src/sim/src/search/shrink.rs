@@ -17,7 +17,7 @@ pub struct Shrunk {
     pub options: RunOptions,
     /// The report of the shrunk run, with the last steps as a trace.
     pub report: RunReport,
-    /// The number of faults in the original schedule.
+    /// The number of faults that the original run has injected from its schedule.
     pub faults_before: usize,
 }
 
@@ -28,7 +28,7 @@ pub fn shrink(simulator: Simulator, options: &RunOptions, failing: &RunReport) -
     let quiet = RunOptions { tracing: Tracing::Off, ..options.clone() };
     let wanted = failing.failure.as_ref().map(|failure| failure.invariant);
     let all: Vec<usize> = failing.schedule.iter().map(|injection| injection.number).collect();
-    let faults_before = all.len();
+    let faults_before = failing.stats.injected.values().sum::<u64>() as usize;
     let mut runs = 0;
     let mut fails = |keep: &[usize]| {
         runs += 1;

@@ -68,6 +68,9 @@ pub(crate) trait Workload: Sized {
         Err(Failure::new("the step is possible", "a writer needs the key-value store"))
     }
 
+    /// Starts the clients of a scenario that each call only one node.
+    fn bind_clients<P: Simulated>(_world: &mut World<P, Self>) {}
+
     /// The total size of the values that a scenario's writers have sent so far.
     fn writer_bytes(&self) -> u64 {
         0
@@ -164,9 +167,6 @@ pub(crate) trait Workload: Sized {
     fn locks_taken(&self) -> u64 {
         0
     }
-
-    /// Called when a fault begins, with a description of the fault.
-    fn on_fault(&mut self, _now: u64, _what: String) {}
 
     /// Returns a violation that describes any work that `nodes` must still do before the simulation can end.
     ///

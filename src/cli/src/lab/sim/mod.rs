@@ -261,6 +261,9 @@ struct FailureReport {
     at_us: u64,
     replay: String,
     faults_before: usize,
+    /// How many of `faults` are from the schedule. The others stay until the end of the run.
+    #[serde(skip)]
+    faults_kept: u64,
     faults: Vec<String>,
     trace: Vec<String>,
 }
@@ -535,7 +538,7 @@ fn failure_message(failure: &Failure, participants: &Participants) -> String {
 }
 
 fn report_failure(program: Program, protocol: &str, shrunk: &Shrunk) -> FailureReport {
-    let RunReport { seed, participants, schedule, trace, failure, .. } = &shrunk.report;
+    let RunReport { seed, participants, faults, stats, trace, failure, .. } = &shrunk.report;
     let failure = failure.clone().unwrap_or_else(|| Failure {
         invariant: "not-repeatable",
         detail: "the run did not fail again, which is a bug in the simulator".to_owned(),
@@ -553,7 +556,8 @@ fn report_failure(program: Program, protocol: &str, shrunk: &Shrunk) -> FailureR
         at_us: failure.at,
         replay: shrunk.options.command(protocol),
         faults_before: shrunk.faults_before,
-        faults: schedule.iter().map(ToString::to_string).collect(),
+        faults_kept: stats.injected.values().sum(),
+        faults: faults.iter().map(ToString::to_string).collect(),
         trace: trace.iter().map(ToString::to_string).collect(),
     }
 }
@@ -563,7 +567,7 @@ fn print(out: &mut Output, summary: &SweepSummary<'_>) -> CliResult {
         return out.document(summary);
     }
     if let Some(failure) = &summary.failure {
-        let kept = failure.faults.len();
+        let kept = failure.faults_kept;
         let before = counted(failure.faults_before as u64, "fault", "faults");
         let faults =
             if failure.is_scripted { String::new() } else { format!(", with {kept} of its {before}") };
@@ -571,9 +575,11 @@ fn print(out: &mut Output, summary: &SweepSummary<'_>) -> CliResult {
         for line in &failure.trace {
             out.line(line)?;
         }
-        if !failure.is_scripted {
-            out.line(if kept == 0 { "\nit fails without any fault" } else { "\nthe faults that cause it:" })?;
-        }
+        out.line(match (failure.faults.is_empty(), failure.is_scripted) {
+            (true, _) => "\nit fails without any fault",
+            (false, true) => "\nits faults:",
+            (false, false) => "\nthe faults that cause it:",
+        })?;
         for fault in &failure.faults {
             out.line(&format!("  {fault}"))?;
         }
@@ -618,6 +624,9 @@ fn print(out: &mut Output, summary: &SweepSummary<'_>) -> CliResult {
         ("locks taken", stats.locks_taken),
     ];
     rows.extend(counts.map(|(what, count)| vec![what.to_owned(), count.to_string()]));
+    rows.extend(
+        stats.calls.iter().map(|(node, count)| vec![format!("calls at node {node}"), count.to_string()]),
+    );
     rows.extend(
         summary
             .violations

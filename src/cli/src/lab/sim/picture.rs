@@ -6,7 +6,7 @@ use std::path::Path;
 use consensusctl_core::text::counted;
 use consensusctl_lab::ui::picture::{Caption, Overview, PicturedFault, PicturedViolation, html};
 use consensusctl_server::registry::Entry;
-use consensusctl_sim::{Injection, RunOptions, RunReport, Tracing};
+use consensusctl_sim::{FaultOrigin, InjectedFault, RunOptions, RunReport, Tracing};
 use consensusctl_telemetry::Event;
 
 use crate::shell::files;
@@ -30,7 +30,7 @@ pub(super) fn write(
     let mut notes = vec![report.participants.to_string()];
     if let Some(failure) = &report.failure {
         notes.insert(0, format!("{} violated: {}", failure.invariant, failure.detail));
-        notes.extend(report.schedule.iter().map(|fault| format!("fault {fault}")));
+        notes.extend(report.faults.iter().map(|fault| format!("fault {fault}")));
     }
     notes.push(options.command(protocol));
     if report.trace.len() >= MAX_EVENTS {
@@ -39,7 +39,7 @@ pub(super) fn write(
     let caption = Caption {
         title: format!("{protocol}, seed {}", report.seed),
         notes,
-        overview: Some(overview(report)),
+        overview: Some(overview(options, report)),
         violation: report.failure.as_ref().map(|failure| PicturedViolation {
             invariant: failure.invariant,
             at_us: failure.at,
@@ -58,22 +58,25 @@ pub(super) fn write(
     Ok(())
 }
 
-fn overview(report: &RunReport) -> Overview {
+fn overview(options: &RunOptions, report: &RunReport) -> Overview {
     let verdict = match (&report.failure, &report.unknown) {
         (Some(failure), _) => format!("{} violated: {}", failure.invariant, failure.detail),
         (None, Some(why)) => format!("no verdict: {why}"),
         (None, None) => "passed: no invariant was violated".to_owned(),
     };
-    let bar = |fault: &Injection| PicturedFault {
-        kind: fault.fault.name(),
+    let bar = |fault: &InjectedFault| PicturedFault {
+        kind: fault.kind,
         text: fault.to_string(),
-        from_us: fault.at,
-        to_us: fault.at.saturating_add(fault.lasts),
+        from_us: fault.from,
+        to_us: fault.until,
     };
+    let (lasting, faults): (Vec<_>, Vec<_>) =
+        report.faults.iter().partition(|fault| fault.origin == FaultOrigin::Lasting);
     Overview {
         verdict,
         length_us: report.stats.simulated_us,
-        faults: report.schedule.iter().map(bar).collect(),
+        faults: options.link.is_none().then(|| faults.into_iter().map(bar).collect()),
+        lasting: lasting.into_iter().map(bar).collect(),
     }
 }
 

@@ -104,7 +104,6 @@ impl Journal {
         node: Option<NodeId>,
         answer: impl Future<Output = Result<Response, Error>>,
     ) -> Result<Response, Error> {
-        let writes = !call.op.is_read_only() && !matches!(call.op, consensusctl_kv::Op::Compact(_));
         let ticket = self.recorder.invoke(self.now(), call);
         let answer = answer.await;
         let outcome = match &answer {
@@ -113,12 +112,15 @@ impl Journal {
             Err(error) => CallOutcome::Refused(error.to_string()),
         };
         self.recorder.complete(self.now(), ticket, node, outcome);
-        match &answer {
-            Ok(_) if writes => self.writes.send_modify(|writes| writes.acknowledge(self.elapsed())),
-            Ok(_) => {}
-            Err(error) => self.observations().last_error = Some(error.to_string()),
+        if let Err(error) = &answer {
+            self.observations().last_error = Some(error.to_string());
         }
         answer
+    }
+
+    /// Counts an acknowledged write as the script's progress.
+    pub(crate) fn count_write(&self) {
+        self.writes.send_modify(|writes| writes.acknowledge(self.elapsed()));
     }
 
     /// Makes a write of `client`, and reports the write's start and end to the script.
@@ -178,7 +180,7 @@ impl Journal {
     }
 
     /// Records a fault that has ended.
-    pub(crate) fn fault(&self, FaultSpan { what, from, until }: FaultSpan) {
+    pub(crate) fn fault(&self, FaultSpan { what, from, until, .. }: FaultSpan) {
         self.recorder.fault(from.as_micros() as u64, until.as_micros() as u64, what);
     }
 

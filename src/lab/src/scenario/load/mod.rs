@@ -7,6 +7,7 @@
 //! | ledger writer | adds a row to a ledger and updates a tally in one transaction | a lost row, half a transaction |
 //! | counter | increments a shared counter by compare-and-swap | a write executed twice |
 //! | linearizable reader | reads all keys of the writers | a stale read |
+//! | [bound] writer and reader | do the same as those above, at one node each | a stale read or a lost write at a node that the others avoid |
 //! | serializable reader | reads the same keys from a random node | a state that never existed |
 //! | watcher | builds a copy of the store from the changes of a watch | a change that a watch omits or repeats |
 //! | recorded watches | watches a random node with random options | any broken guarantee of watches |
@@ -22,6 +23,7 @@
 //! checker: a simpler check is easier to trust.
 
 mod audit;
+mod bound;
 mod clients;
 mod journal;
 mod leases;
@@ -35,6 +37,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use audit::audit;
+use bound::BoundClients;
 use clients::{
     Compactor, CounterClient, LedgerWriter, LinearizableReader, LoadClient, SerializableReader,
     SharedKeyWriter, run_client, run_writer,
@@ -55,7 +58,7 @@ use rand_chacha::ChaCha8Rng;
 use recorded_watches::RecordedWatches;
 pub(crate) use recording_client::RecordingClient;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
+use tokio::task::{AbortHandle, JoinSet};
 use watcher::Watcher;
 
 use super::StepResult;
@@ -97,6 +100,7 @@ pub(crate) struct ScenarioClients {
     interval: Option<Duration>,
     last_id: u64,
     started: BTreeMap<ClientKind, u64>,
+    bound: BoundClients,
     tasks: JoinSet<()>,
     stop: watch::Sender<bool>,
     watchers: Vec<Watcher>,
@@ -131,6 +135,7 @@ impl ScenarioClients {
                 .map(|rate| Duration::from_secs(workload.key_value_clients().max(1)) / rate as u32),
             last_id: 0,
             started: BTreeMap::new(),
+            bound: BoundClients::default(),
             tasks: JoinSet::new(),
             stop: watch::Sender::new(false),
             watchers: Vec::new(),
@@ -145,6 +150,7 @@ impl ScenarioClients {
     pub(crate) async fn start(&mut self, kind: ClientKind, count: u64) -> StepResult {
         for _ in 0..count {
             let number = self.next_number(kind)?;
+            self.bound.follow(kind);
             let paced = self.interval;
             if kind == ClientKind::Locks && number == 0 && !self.is_standard {
                 let client = self.connector.connect(PATIENT).await.map_err(cannot_connect)?;
@@ -175,7 +181,9 @@ impl ScenarioClients {
                         ClientKind::Writes => {
                             self.spawn(SharedKeyWriter::new(caller.measured(), self.seed), paced);
                         }
-                        ClientKind::Reads => self.spawn(LinearizableReader { caller }, paced),
+                        ClientKind::Reads => {
+                            self.spawn(LinearizableReader { caller }, paced);
+                        }
                         ClientKind::Transactions if number.is_multiple_of(3) => {
                             self.spawn(LedgerWriter { caller: caller.measured(), rows: 0 }, paced);
                         }
@@ -183,7 +191,9 @@ impl ScenarioClients {
                             self.spawn(CounterClient { caller: caller.measured() }, paced);
                         }
                         ClientKind::Watches => self.watchers.push(caller.watch()),
-                        ClientKind::Leases => self.spawn(LeaseHolder { caller }, None),
+                        ClientKind::Leases => {
+                            self.spawn(LeaseHolder { caller }, None);
+                        }
                         // The checker needs the history of the queue to judge calls that were cancelled.
                         ClientKind::Locks if number % 2 == 1 && self.keeps_history => {
                             let nodes = self.node_clients()?.into_iter().map(|(_, node)| node).collect();
@@ -192,7 +202,9 @@ impl ScenarioClients {
                         ClientKind::Locks => {
                             self.spawn(LockUser::new(caller, paced.unwrap_or_default()), None);
                         }
-                        ClientKind::Compactions => self.spawn(Compactor { caller }, None),
+                        ClientKind::Compactions => {
+                            self.spawn(Compactor { caller }, None);
+                        }
                     }
                 }
             }
@@ -238,10 +250,10 @@ impl ScenarioClients {
     }
 
     /// Runs `client` as a background task, under the most recently allocated client id.
-    fn spawn(&mut self, client: impl LoadClient + 'static, interval: Option<Duration>) {
+    fn spawn(&mut self, client: impl LoadClient + 'static, interval: Option<Duration>) -> AbortHandle {
         let mut rng = ChaCha8Rng::seed_from_u64(self.seed);
         rng.set_stream(self.last_id);
-        self.tasks.spawn(run_client(client, rng, interval, self.stop.subscribe()));
+        self.tasks.spawn(run_client(client, rng, interval, self.stop.subscribe()))
     }
 
     /// A new id for a client in the history.

@@ -24,19 +24,33 @@ pub(crate) struct RecordingClient {
     node: Option<NodeId>,
     client: Client,
     journal: Arc<Journal>,
-    /// Whether the client's writes count towards the scenario's goodput and latency.
-    is_measured: bool,
+    counting: Counting,
+}
+
+/// What a client's writes count towards.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Counting {
+    Nothing,
+    /// The steps that wait for writes, and the expectation of availability.
+    Progress,
+    /// Progress, and also the scenario's goodput and latency.
+    Performance,
 }
 
 impl RecordingClient {
     /// Records the calls of `client`, which uses only `node` if that is set.
     pub(super) fn new(id: u64, node: Option<NodeId>, client: Client, journal: &Arc<Journal>) -> Self {
-        Self { id, node, client, journal: Arc::clone(journal), is_measured: false }
+        Self { id, node, client, journal: Arc::clone(journal), counting: Counting::Progress }
     }
 
     /// Makes the client's writes count towards the scenario's goodput and latency.
     pub(super) fn measured(self) -> Self {
-        Self { is_measured: true, ..self }
+        Self { counting: Counting::Performance, ..self }
+    }
+
+    /// Keeps the client's writes from counting as progress, so that they cannot hide that the workload is stuck.
+    pub(super) fn uncounted(self) -> Self {
+        Self { counting: Counting::Nothing, ..self }
     }
 
     /// Returns the store key for `name`, by prepending the scenario's key prefix.
@@ -174,7 +188,8 @@ impl RecordingClient {
         response: impl Future<Output = Result<T, Error>>,
         to_recorded: impl FnOnce(T) -> Response,
     ) -> Result<T, Error> {
-        let is_measured = self.is_measured && !op.is_read_only();
+        let is_write = !op.is_read_only() && !matches!(op, Op::Compact(_));
+        let is_measured = is_write && self.counting == Counting::Performance;
         // The history needs no session: to it, all attempts of a call are one call.
         let call = Invocation { client: self.id, session: None, op, consistency };
         let mut answer = None;
@@ -185,6 +200,9 @@ impl RecordingClient {
             Ok(to_recorded(response))
         };
         self.journal.call(call, self.node, recorded).await?;
+        if is_write && self.counting != Counting::Nothing {
+            self.journal.count_write();
+        }
         answer.ok_or_else(|| Error::Unknown { message: "the answer was lost in this process".to_owned() })
     }
 }

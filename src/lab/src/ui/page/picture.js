@@ -63,15 +63,16 @@ function drawFaultBar(fault, length_us) {
 }
 
 /** @param {Overview} overview */
-function drawOverview({ verdict, length_us, faults: scheduled }) {
+function drawOverview({ verdict, length_us, faults: injected, lasting }) {
   const { violation } = run;
-  const faults = scheduled.length > 0 ? scheduled : reportedFaults();
-  const rows = [...grouped(faults, ({ kind }) => kind)].map(([kind, ofKind]) => {
+  const faults = injected ?? reportedFaults();
+  const rows = [...grouped([...faults, ...lasting], ({ kind }) => kind)].map(([kind, ofKind]) => {
     const bars = ofKind.map((fault) => drawFaultBar(fault, length_us));
     return el("tr", {}, el("th", { scope: "row" }, kind), el("td", {}, bars));
   });
-  const extent = `${counted(faults.length, "fault", "faults")} in ${duration(length_us)} of simulated time.`;
-  const help = faults.length > 0 && " Time runs to the right. Choose a red bar to see what followed it.";
+  const staying = lasting.length > 0 ? `, and then ${lasting.length} that the cluster must bear until the end` : "";
+  const extent = `${counted(faults.length, "fault", "faults")} in ${duration(length_us)} of simulated time${staying}.`;
+  const help = rows.length > 0 && " Time runs to the right. Choose a red bar to see what followed it.";
   const proceed = violation
     ? button("Show the failure", () => showFailure(violation), { class: "primary" })
     : button("Show the end of the run", hideOverview, { class: "primary" });

@@ -392,7 +392,8 @@ interface PicturedViolation {
 interface Overview {
   verdict: string;
   length_us: number;
-  faults: PicturedFault[];
+  faults: PicturedFault[] | null;
+  lasting: PicturedFault[];
 }
 
 /** `PicturedFault` in `picture.rs`. */

@@ -2,7 +2,7 @@
 
 use consensusctl_core::simulation::Rng;
 use consensusctl_kv::{Op, PutRequest};
-use consensusctl_scenario::{ATTEMPT_TIMEOUT, CALL_TIMEOUT, Writer};
+use consensusctl_scenario::{ATTEMPT_TIMEOUT, BOUND_CLIENT_BACKOFF, CALL_TIMEOUT, Writer};
 
 /// The minimum and the maximum time that an erratic client waits for the first attempt of a call, in microseconds.
 const FIRST_ATTEMPT: (u64, u64) = (150_000, 1_500_000);
@@ -21,11 +21,18 @@ pub(super) enum Behaviour {
     Erratic,
     /// The client has the timeouts and the pace of a scenario's clients on a real cluster.
     Steady,
+    /// The client is erratic, but stays with its node. Its writes do not count as a scenario's progress.
+    Bound,
     /// The client is a scenario's writer, with this id in the history.
     Writer { writer: Writer, client: u64, attempted: u64, acknowledged: u64 },
 }
 
 impl Behaviour {
+    /// Whether the client calls only one node.
+    pub(super) const fn keeps_its_node(&self) -> bool {
+        matches!(self, Self::Bound | Self::Writer { .. })
+    }
+
     /// The next put, if the client is a writer.
     pub(super) fn next_put(&mut self) -> Option<Op> {
         let Self::Writer { writer, client, attempted, .. } = self else { return None };
@@ -48,7 +55,7 @@ impl Behaviour {
     /// The timeouts of a call's first attempt and of the whole call, in microseconds.
     pub(super) fn timeouts(&self, has_slow_hosts: bool, rng: &mut Rng) -> (u64, u64) {
         match self {
-            Self::Erratic => {
+            Self::Erratic | Self::Bound => {
                 let longest = if has_slow_hosts { LONGEST_SLOW_ATTEMPT } else { FIRST_ATTEMPT.1 };
                 let first = rng.between(FIRST_ATTEMPT.0, longest);
                 (first, rng.between(CALL_TIMEOUT_US.0, CALL_TIMEOUT_US.1).max(first))
@@ -64,7 +71,8 @@ impl Behaviour {
     /// microseconds.
     pub(super) fn end_call(&mut self, has_succeeded: bool, took: u64, drawn: u64) -> Option<u64> {
         match self {
-            Self::Erratic => Some(drawn),
+            Self::Bound if !has_succeeded => Some(drawn + BOUND_CLIENT_BACKOFF.as_micros() as u64),
+            Self::Erratic | Self::Bound => Some(drawn),
             Self::Steady => Some(drawn.saturating_sub(took).max(1)),
             Self::Writer { writer, attempted, acknowledged, .. } => {
                 *acknowledged += u64::from(has_succeeded);

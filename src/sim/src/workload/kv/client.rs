@@ -12,7 +12,7 @@ use consensusctl_core::{Encode as _, NodeId, Rejection, Time};
 use consensusctl_kv::{
     Command, Generator, KvError, LeaseOp, Maintenance, Op, Payload, ROOT, Reply, Response, SessionTag,
 };
-use consensusctl_scenario::Writer;
+use consensusctl_scenario::{MIN_BOUND_CLIENT_INTERVAL, Writer};
 use consensusctl_telemetry::{ClientFact, Place};
 
 use super::Kv;
@@ -93,11 +93,6 @@ pub(super) fn is_recorded(op: &Op) -> bool {
     !matches!(op, Op::Lease(_) | Op::Alarm(_) | Op::Auth(_) | Op::Configure(_) | Op::PinSnapshot)
 }
 
-/// Whether this operation may change keys, and so counts as a write in a scenario.
-fn is_write(op: &Op) -> bool {
-    matches!(op, Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_)) && !op.is_read_only()
-}
-
 fn time(micros: u64) -> Time {
     Time::from_origin(Duration::from_micros(micros))
 }
@@ -157,6 +152,12 @@ impl KvClient {
         self.requests.next(&mut self.rng)
     }
 
+    /// Whether this operation may change keys, and counts as a write in a scenario.
+    fn counts_as_write(&self, op: &Op) -> bool {
+        let is_write = matches!(op, Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_)) && !op.is_read_only();
+        is_write && !matches!(self.behaviour, Behaviour::Bound)
+    }
+
     /// Draws the network delay of a request or an answer, in microseconds.
     pub(super) fn delay(&mut self) -> u64 {
         self.rng.between(50, 400)
@@ -166,12 +167,34 @@ impl KvClient {
 impl<P: Simulated> World<P, Kv> {
     /// Starts a scenario's writer, which calls only the node at position `node`.
     pub(super) fn start_writer(&mut self, node: usize, writer: Writer) {
+        let client = self.workload.clients.len() as u64;
+        self.start_client_at(node, Behaviour::Writer { writer, client, attempted: 0, acknowledged: 0 }, 1);
+    }
+
+    /// Binds a writer and a linearizable reader to each honest node, as a scenario on a real cluster does. A scenario
+    /// about performance has only the load that it names.
+    pub(super) fn bind_clients(&mut self) {
+        if self.plan.options.is_realistic() {
+            return;
+        }
+        let nodes = self.endpoints();
+        let pause = self.workload.clients[0].pause * nodes.len() as u64;
+        let pause = pause.max(MIN_BOUND_CLIENT_INTERVAL.as_micros() as u64);
+        for node in nodes {
+            for writes in [true, false] {
+                self.start_client_at(node, Behaviour::Bound, pause).requests.restrict(writes);
+            }
+        }
+    }
+
+    /// Starts a client without a session at the node with position `node`.
+    fn start_client_at(&mut self, node: usize, behaviour: Behaviour, pause: u64) -> &mut KvClient {
         let c = self.workload.clients.len();
         let rng = Rng::new(self.plan.options.variant_seed(), RngStream::Clients as u64 + c as u64);
-        let behaviour = Behaviour::Writer { writer, client: c as u64, attempted: 0, acknowledged: 0 };
-        let ordinary = KvClient::new((c, c + 1), rng, 1, (&[node], false), &self.workload.settings);
+        let ordinary = KvClient::new((c, c + 1), rng, pause, (&[node], false), &self.workload.settings);
         self.workload.clients.push(KvClient { behaviour, session: None, ..ordinary });
         self.queue.immediately(SimEvent::Client(c));
+        &mut self.workload.clients[c]
     }
 
     /// Starts the client's next call, or the next attempt of the current one.
@@ -210,7 +233,7 @@ impl<P: Simulated> World<P, Kv> {
         let attempts = Attempts::new(retry, time(self.now + whole), Duration::from_micros(first));
         let call = || Invocation { client: c as u64, session: tag, op: op.clone(), consistency };
         let ticket = is_recorded(&op).then(|| self.workload.recorder.invoke(self.now, call()));
-        let is_measured = is_write(&op);
+        let is_measured = client.counts_as_write(&op);
         let command = Command { session: tag, op };
         client.current =
             Some(PendingCall { ticket, command, consistency, began: self.now, attempts, is_in_doubt: false });
@@ -271,7 +294,7 @@ impl<P: Simulated> World<P, Kv> {
     pub(super) fn on_answer(&mut self, c: usize, attempt: u64, answer: Option<AttemptResult<Reply>>) {
         let now = self.now;
         let endpoints = match &self.workload.clients[c] {
-            KvClient { behaviour: Behaviour::Writer { .. }, node, .. } => vec![*node],
+            client if client.behaviour.keeps_its_node() => vec![client.node],
             _ => self.endpoints(),
         };
         let client = &mut self.workload.clients[c];
@@ -346,7 +369,7 @@ impl<P: Simulated> World<P, Kv> {
         }
         let Some(current) = self.workload.clients[c].current.take() else { return };
         let has_succeeded = matches!(outcome, CallOutcome::Ok(_));
-        if is_write(&current.command.op) {
+        if self.workload.clients[c].counts_as_write(&current.command.op) {
             self.on_write_ended(c, current.began, has_succeeded);
         }
         let Kv { clients, sessions, settings, recorder, .. } = &mut self.workload;
@@ -362,10 +385,12 @@ impl<P: Simulated> World<P, Kv> {
         }
         if let Some(ticket) = current.ticket {
             let is_answered = matches!(outcome, CallOutcome::Ok(_) | CallOutcome::Error(_));
+            // A client that counts votes calls all replicas.
+            let has_node = client.process.is_none() && (is_answered || client.behaviour.keeps_its_node());
             recorder.complete(
                 self.now,
                 ticket,
-                is_answered.then_some(NodeId::from_position(client.node)),
+                has_node.then_some(NodeId::from_position(client.node)),
                 outcome,
             );
         }

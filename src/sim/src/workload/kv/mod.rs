@@ -280,6 +280,10 @@ impl Workload for Kv {
         Ok(())
     }
 
+    fn bind_clients<P: Simulated>(world: &mut World<P, Self>) {
+        world.bind_clients();
+    }
+
     fn writer_bytes(&self) -> u64 {
         self.clients.iter().map(|client| client.behaviour.writer_bytes()).sum()
     }
@@ -357,7 +361,17 @@ impl Workload for Kv {
     }
 
     fn finish(&mut self, report: &mut RunReport) {
+        for fault in &report.faults {
+            if fault.from < fault.until {
+                self.recorder.fault(fault.from, fault.until, &fault.what);
+            } else {
+                self.recorder.fact(fault.from, &fault.what);
+            }
+        }
         report.history = std::mem::replace(&mut self.recorder, Recorder::new(Header::default())).finish();
+        for calls in report.history.calls() {
+            report.stats.calls.extend(calls.node.map(|node| (node.0, calls.total())));
+        }
         report.stats.changes_watched = self.programs.iter().map(|programs| programs.watcher.changes()).sum();
         report.stats.locks_taken = self.locks_taken();
     }
@@ -447,10 +461,6 @@ impl Workload for Kv {
 
     fn run_former_cluster<P: Simulated>(world: &mut World<P, Self>, rng: &mut Rng) -> Option<State<Store>> {
         Some(world.run_former_cluster(rng))
-    }
-
-    fn on_fault(&mut self, now: u64, what: String) {
-        self.recorder.fact(now, what);
     }
 
     fn unfinished<P: Simulated>(world: &mut World<P, Self>, nodes: &[usize]) -> Option<Violation> {

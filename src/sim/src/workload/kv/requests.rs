@@ -88,6 +88,13 @@ impl Requests {
         requests
     }
 
+    /// Limits the requests to plain puts, or else to linearizable reads.
+    pub(super) fn restrict(&mut self, to_puts: bool) {
+        self.weights = [0; 12];
+        self.weights[usize::from(!to_puts)] = 1;
+        self.planned.clear();
+    }
+
     pub(super) fn next(&mut self, rng: &mut Rng) -> (Op, Consistency) {
         if let Some(planned) = self.planned.pop() {
             return (planned, Consistency::Linearizable);

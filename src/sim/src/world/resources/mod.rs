@@ -132,7 +132,11 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let stays_narrow = faults.has(FaultKind::NarrowUplink) && rng.chance(500);
         let busy_processes = self.bearable_busy_processes();
         let stays_starved = faults.has(FaultKind::StarvedProcessor) && rng.chance(500) && busy_processes > 0;
+        if stays_narrow {
+            self.injected.log.begin_lasting(self.now, FaultKind::NarrowUplink, None);
+        }
         if stays_starved {
+            self.injected.log.begin_lasting(self.now, FaultKind::StarvedProcessor, None);
             self.costs.discount_execution(busy_processes + 1);
         }
         for n in 0..self.nodes.len() {

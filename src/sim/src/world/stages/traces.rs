@@ -31,6 +31,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
     ///
     /// The event includes the node's initial role, because the protocol itself reports only changes of role.
     pub(crate) fn trace_start(&mut self, n: usize, found: FoundOnDisk) {
+        if !W::IS_INTERACTIVE {
+            self.injected.log.on_start(self.now, n);
+        }
         if self.trace.is_on() {
             let role = self.nodes[n].replica.as_ref().map(|replica| replica.sequencer.status().role);
             self.trace_at(n, || LifecycleFact::Started { found: Some(found), role });
