@@ -136,6 +136,23 @@ impl Browser {
             .unwrap_or_else(|_| panic!("cannot click on {locator:?}"));
     }
 
+    /// Clicks twice with the mouse.
+    pub(crate) async fn double_click(&self, element: &str) {
+        let element = self.client.find(Locator::Css(element)).await.unwrap();
+        let button = fantoccini::actions::MOUSE_BUTTON_LEFT;
+        let actions = MouseActions::new("mouse".to_owned())
+            .then(PointerAction::MoveToElement { element, duration: None, x: 0.0, y: 0.0 })
+            .then(PointerAction::Down { button })
+            .then(PointerAction::Up { button })
+            .then(PointerAction::Down { button })
+            .then(PointerAction::Up { button });
+        self.client.perform_actions(actions).await.unwrap();
+    }
+
+    pub(crate) async fn type_into(&self, element: &str, keys: &str) {
+        self.client.find(Locator::Css(element)).await.unwrap().send_keys(keys).await.unwrap();
+    }
+
     /// Chooses an option of a `select`, as soon as it is offered.
     pub(crate) async fn choose(&self, select: &str, value: &str) {
         self.click(&format!("{select} option[value='{value}']")).await;

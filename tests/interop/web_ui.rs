@@ -5,6 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use consensusctl_telemetry::{Event, EventKind};
 use fantoccini::Locator;
+use fantoccini::key::Key;
 
 use crate::browser::Browser;
 use crate::support::{Lab, Mode, eventually, http, is_installed};
@@ -332,6 +333,112 @@ async fn the_web_ui_finds_a_new_cluster_and_shows_its_checkpoints() {
     lab.run(&["cluster", "down", "--wipe", "--cluster", "other"]).ok();
     browser.until("#cluster", "that it is gone", |text| text.contains("other (deleted)")).await;
     browser.close().await;
+}
+
+/// A script that notes each action that the page sends, and each question, to which it gives the answer `agrees`.
+const NOTE_ACTIONS: &str = "
+    Object.assign(window, { sent: [], asked: [], agrees: false });
+    window.confirm = (question) => asked.push(question) && agrees;
+    const send = window.fetch;
+    window.fetch = (path, options) => {
+        if (path.endsWith('/do')) {
+            const { do: verb, key, value } = JSON.parse(options.body);
+            sent.push([path.split('/').at(-2), verb, key, value].join(' ').trim());
+        }
+        return send(path, options);
+    };";
+
+/// The actions that the page has sent since the last call.
+async fn sent(browser: &Browser) -> Vec<String> {
+    serde_json::from_value(browser.evaluate("return sent.splice(0)").await).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_form_changes_only_the_key_that_the_user_chose_and_only_once() {
+    if !is_installed("chromedriver", "chromium-driver") {
+        return;
+    }
+    let lab = Lab::up(1, Mode::InProcess);
+    let long = "k".repeat(300);
+    for (key, value) in [("colour", "mine"), ("doomed", "1"), ("lines", "a\nb"), (&long, "2")] {
+        lab.put(key, value);
+    }
+    let browser = Browser::open(&page_of(&lab)).await;
+    browser.until("#headline", "a leader", |text| leader(text).is_some()).await;
+    browser.evaluate(NOTE_ACTIONS).await;
+    let enter = Key::Enter.to_string();
+
+    browser.type_into("#store-form [name=key]", &enter).await;
+    browser.sees("#answer", "mine").await;
+    assert_eq!(sent(&browser).await, ["lab get colour"]);
+
+    // The first click is still on its way when the second comes, or it is not.
+    browser.double_click("#store-form [value=put]").await;
+    browser.sees("#answer", "written").await;
+    let put = "document.querySelector('#store-form [value=put]')";
+    browser
+        .evaluate(&format!("{put}.dispatchEvent(new MouseEvent('click', {{ detail: 2, cancelable: true }}))"))
+        .await;
+    assert_eq!(sent(&browser).await, ["lab put colour green"]);
+
+    browser.tab("keys").await;
+    browser.press("key-list", "doomed").await;
+    browser.press("store-form", "Delete").await;
+    // The form can hold neither this value nor this key.
+    browser.press("key-list", "lines").await;
+    browser.press("store-form", "Put").await;
+    browser.press("key-list", &format!("{}…", &long[..200])).await;
+    browser.press("store-form", "Delete").await;
+    let questions = ["Delete the key “doomed”?", "Store an empty value under “lines”?"];
+    assert_eq!(browser.evaluate("agrees = true; return asked").await, serde_json::json!(questions));
+    browser.press("key-list", "doomed").await;
+    browser.press("store-form", "Delete").await;
+    browser.sees("#answer", "deleted").await;
+    assert_eq!(sent(&browser).await, ["lab delete doomed"]);
+
+    browser.tab("details").await;
+    browser.press("cards", "Write a key").await;
+    browser.sees("#answer", "written").await;
+    assert_eq!(sent(&browser).await, ["lab put colour green"], "an experiment leaves the chosen key alone");
+
+    browser.click(".node[data-node='1']").await;
+    browser.type_into("#controls select", &Key::Down.to_string()).await;
+    assert_eq!(sent(&browser).await, [""; 0], "looking through the faults injects none");
+    browser.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn actions_go_only_to_the_cluster_that_the_address_names_and_the_page_shows() {
+    if !is_installed("chromedriver", "chromium-driver") {
+        return;
+    }
+    let lab = Lab::up(1, Mode::InProcess);
+    let mut other = Lab::new(1, Mode::InProcess);
+    other.name = "other".to_owned();
+    other.write_config("");
+    let page = page_of(&lab);
+    lab.run(&["cluster", "up", "--in-process", "--config", other.config().to_str().unwrap()]).ok();
+    let browser = Browser::open(&page.replace("#lab", "#missing")).await;
+    browser.sees("#cluster", "missing (deleted)").await;
+    browser.evaluate(NOTE_ACTIONS).await;
+    for name in ["lab", "other", "missing"] {
+        let change = format!(
+            "return new Promise((done) => {{
+                addEventListener('hashchange', () => done(document.getElementById('heal').click()), {{ once: true }});
+                location.hash = '{name}';
+            }})"
+        );
+        browser.evaluate(&change).await;
+        assert_eq!(sent(&browser).await, [""; 0], "the page does not show {name} yet");
+        if name != "missing" {
+            browser.until("#headline", "a leader", |text| leader(text).is_some()).await;
+            browser.press("store-form", "Put").await;
+            browser.sees("#answer", "written").await;
+            assert_eq!(sent(&browser).await, [format!("{name} put colour green")]);
+        }
+    }
+    browser.close().await;
+    lab.run(&["cluster", "down", "--wipe", "--cluster", "other"]).ok();
 }
 
 /// A script that notes when the headline changes, in milliseconds since the Unix epoch.

@@ -63,13 +63,25 @@ export class App {
   #generation = 0;
   /** @type {ActionRequest[]} */
   #latestAction = [];
+  /**
+   * The actions that are on their way, as JSON.
+   * @type {Set<string>}
+   */
+  #pending = new Set();
 
-  #storeForm = new StoreForm();
-  #keys = new KeyBrowser((query) => this.#readKeys(query));
+  #storeForm = new StoreForm((request) => {
+    if (this.#scene) this.#act(request);
+  });
+  #keys = new KeyBrowser(
+    (query) => this.#readKeys(query),
+    (version) => {
+      if (!this.#storeForm.choose(version)) this.say("the form cannot hold this key: use `consensusctl kv`", false);
+    },
+  );
   #details = new Details((...requests) => this.#act(...requests));
   #suggestions = new Suggestions(
     (...requests) => this.#act(...requests),
-    (through) => this.#storeForm.takeRequest("put", through),
+    (through) => this.#storeForm.examplePut(through),
   );
   #diagram = new Diagram({ frame: byId("diagram"), story: byId("story"), summary: byId("summary") }, (text, index) =>
     this.#showEvent(text, index),
@@ -94,6 +106,7 @@ export class App {
     }
     this.#listenToToolbar();
     this.#listenToPage();
+    ignoreRepeatedInput();
   }
 
   /** Drops the answers that are on their way, because another cluster is about to be shown. */
@@ -263,12 +276,16 @@ export class App {
   }
 
   /**
-   * Carries out requests in order, and returns whether all have succeeded.
+   * Carries out requests in order, and returns whether all have succeeded. Does nothing if the same requests are still
+   * on their way.
    * @param {...ActionRequest} requests
    * @returns {Promise<boolean>}
    */
   async #act(...requests) {
     const generation = this.#generation;
+    const action = JSON.stringify([generation, requests]);
+    if (this.#pending.has(action)) return false;
+    this.#pending.add(action);
     this.#latestAction = requests;
     try {
       return await this.watching(() => this.#send(requests));
@@ -277,6 +294,8 @@ export class App {
       const isSuperseded = requests !== this.#latestAction && "key" in lastOf(requests);
       if (generation === this.#generation && !isSuperseded) this.say(messageOf(error), false);
       return false;
+    } finally {
+      this.#pending.delete(action);
     }
   }
 
@@ -397,11 +416,6 @@ export class App {
     });
     byId("deselect").addEventListener("click", () => this.#selectNode(null));
     byId("theme").addEventListener("click", toggleTheme);
-    byId("store-form").addEventListener("submit", (event) => {
-      event.preventDefault();
-      const verb = /** @type {KeyVerb} */ (event.submitter?.getAttribute("value") ?? "put");
-      if (this.#scene) this.#act(this.#storeForm.takeRequest(verb));
-    });
     for (const tab of tabButtons()) {
       tab.addEventListener("click", () => this.showTab(panelOf(tab)));
       tab.addEventListener("keydown", ({ key }) => {
@@ -717,6 +731,29 @@ function showStatus(element, text, className) {
   write(element, text);
   element.className = className;
   element.title = text;
+}
+
+/**
+ * Makes a double click, or a key that is held down, act on the cluster once. The second click could even hit another
+ * control, such as Resume in the place of Pause.
+ */
+function ignoreRepeatedInput() {
+  /** @param {Event} event */
+  const ignore = (event) => {
+    if (!targetOf(event, "[data-needs=act], [data-needs=real], #key-list")) return;
+    event.preventDefault();
+    event.stopPropagation();
+  };
+  /** @param {MouseEvent} event */
+  const onClick = (event) => {
+    if (event.detail > 1 && targetOf(event, "button")) ignore(event);
+  };
+  /** @param {KeyboardEvent} event */
+  const onKeyDown = (event) => {
+    if (event.repeat && event.key === "Enter") ignore(event);
+  };
+  document.addEventListener("click", onClick, { capture: true });
+  document.addEventListener("keydown", onKeyDown, { capture: true });
 }
 
 function hideEvent() {

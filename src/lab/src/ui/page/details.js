@@ -136,6 +136,12 @@ export class Details {
    */
   #select(node, options, current, requestFor) {
     const select = el("select", { disabled: !isAlive(node) }, drawOptions(options, current));
+    // In a closed list, these keys would inject each fault that they pass.
+    select.addEventListener("keydown", (event) => {
+      if (event.ctrlKey || event.metaKey || !/^(Arrow\w+|Page\w+|Home|End|\S)$/.test(event.key)) return;
+      event.preventDefault();
+      select.showPicker?.();
+    });
     select.addEventListener("change", async () => {
       const hasSucceeded = await this.act(requestFor(node.id, select.value));
       if (!hasSucceeded) select.value = current;

@@ -4,8 +4,12 @@ import { button, byId, counted, el, inputOf, lastOf, messageOf, nodeOptions, off
 
 /** The shortest time after which a scene reloads the keys. Under load, the store changes all the time. */
 const RELOAD_INTERVAL_MS = 1000;
-/** The values that the form offers in turn, because entries that differ are easier to tell apart. */
+/** The key that experiments write, whatever the form says. */
+const EXAMPLE_KEY = "colour";
+/** The values that experiments write in turn, because entries that differ are easier to tell apart. */
 const EXAMPLE_VALUES = ["green", "red", "blue", "amber", "violet", "teal"];
+/** A listing cuts off longer keys and values, as `KeyVersion::SHOWN_BYTES` says. */
+const SHOWN_BYTES = 200;
 
 export class StoreForm {
   #key = inputOf("store-form", "key");
@@ -13,6 +17,31 @@ export class StoreForm {
   #node = selectOf("store-form", "node");
   /** The node that "any node" stands for: the leader, unless the leader lies or does not run. */
   #defaultNode = 0;
+  /** Whether the user has typed the value. Any other value belongs to the key with which it came. */
+  #isValueTyped = false;
+  #examples = 0;
+
+  /** @param {(request: ActionRequest) => void} act */
+  constructor(act) {
+    const form = /** @type {HTMLFormElement} */ (byId("store-form"));
+    form.addEventListener("submit", (event) => {
+      event.preventDefault();
+      const request = this.#request(/** @type {KeyVerb} */ (event.submitter?.getAttribute("value") ?? "get"));
+      if (request) act(request);
+    });
+    // The browser would press the first button, Put, from every field.
+    form.addEventListener("keydown", (event) => {
+      if (event.key !== "Enter" || event.target === this.#value || event.target instanceof HTMLButtonElement) return;
+      event.preventDefault();
+      if (!event.isComposing) form.requestSubmit();
+    });
+    this.#key.addEventListener("input", () => {
+      if (!this.#isValueTyped) this.#value.value = "";
+    });
+    this.#value.addEventListener("input", () => {
+      this.#isValueTyped = true;
+    });
+  }
 
   /** @param {Scene} scene */
   update(scene) {
@@ -24,20 +53,55 @@ export class StoreForm {
   }
 
   /**
-   * Makes a request from the form. After a put, the form offers the next example value.
-   * @param {KeyVerb} verb
+   * Fills in a key of the listing and its value. A field that cannot hold its text exactly is left empty.
+   * @param {KeyVersion} version
+   * @returns {boolean} Whether the form has the key.
+   */
+  choose({ key, value }) {
+    const hasKey = isExact(key);
+    this.#key.value = hasKey ? key : "";
+    this.#value.value = hasKey && isExact(value) ? value : "";
+    this.#isValueTyped = false;
+    return hasKey;
+  }
+
+  /**
+   * The next put of an experiment.
    * @param {NodeId} [through] Overrides the node that the user has chosen.
    * @returns {ActionRequest}
    */
-  takeRequest(verb, through) {
-    const chosen = Number(this.#node.value) || this.#defaultNode;
-    const request = { do: verb, key: this.#key.value, node: through ?? chosen };
-    if (verb !== "put") return request;
-    const { value } = this.#value;
-    const example = EXAMPLE_VALUES.indexOf(value);
-    if (example >= 0) this.#value.value = EXAMPLE_VALUES[(example + 1) % EXAMPLE_VALUES.length];
-    return { ...request, value };
+  examplePut(through) {
+    const value = EXAMPLE_VALUES[this.#examples % EXAMPLE_VALUES.length];
+    this.#examples += 1;
+    return { do: "put", key: EXAMPLE_KEY, value, node: through ?? this.#chosenNode() };
   }
+
+  #chosenNode() {
+    return Number(this.#node.value) || this.#defaultNode;
+  }
+
+  /**
+   * The request that the form describes; null if it would erase a value, and the user declines that.
+   * @param {KeyVerb} verb
+   * @returns {ActionRequest | null}
+   */
+  #request(verb) {
+    const key = this.#key.value;
+    const { value } = this.#value;
+    if (verb === "delete" && !confirm(`Delete the key “${key}”?`)) return null;
+    if (verb === "put" && value === "" && !confirm(`Store an empty value under “${key}”?`)) return null;
+    const request = { do: verb, key, node: this.#chosenNode() };
+    return verb === "put" ? { ...request, value } : request;
+  }
+}
+
+/**
+ * Whether a text of a listing is the whole key or value, and survives in a field of one line.
+ * @param {string} text
+ */
+function isExact(text) {
+  const isUnread = text === "…";
+  return !isUnread && new TextEncoder().encode(text).length <= SHOWN_BYTES && !/[\r\n\uFFFD]/.test(text);
 }
 
 export class KeyBrowser {
@@ -60,9 +124,13 @@ export class KeyBrowser {
   #loadedAt = -Infinity;
   #isLoading = false;
 
-  /** @param {(query: KeyQuery) => Promise<KeyListing | ErrorReply>} read */
-  constructor(read) {
+  /**
+   * @param {(query: KeyQuery) => Promise<KeyListing | ErrorReply>} read
+   * @param {(version: KeyVersion) => void} onChoose
+   */
+  constructor(read, onChoose) {
     this.read = read;
+    this.onChoose = onChoose;
     byId("key-form").addEventListener("input", () => this.#load());
     byId("key-form").addEventListener("submit", (event) => event.preventDefault());
   }
@@ -118,16 +186,21 @@ export class KeyBrowser {
   }
 
   /** @param {KeyVersion} version */
-  #keyCells({ key, value, lease, revision }) {
-    const attributes = { class: "plain", "aria-pressed": String(this.#openKey === key), title: "Show its history" };
-    const name = button(key, () => this.#toggleHistory(key), attributes);
+  #keyCells(version) {
+    const { key, value, lease, revision } = version;
+    const attributes = { class: "plain", "aria-pressed": String(this.#openKey === key), title: "Choose this key" };
+    const name = button(key, () => this.#choose(version), attributes);
     const leaseNote = lease && el("small", {}, ` lease ${lease}`);
     return [name, [value, leaseNote], revision];
   }
 
-  /** @param {string} key */
-  #toggleHistory(key) {
-    this.#openKey = this.#openKey === key ? null : key;
+  /**
+   * Hands a key to the form, and shows or hides its history.
+   * @param {KeyVersion} version
+   */
+  #choose(version) {
+    this.onChoose(version);
+    this.#openKey = this.#openKey === version.key ? null : version.key;
     this.#load();
   }
 }

@@ -16,6 +16,8 @@ const CONNECTION_LOST = "the web UI has lost its connection";
 
 /** The name of the chosen cluster. */
 let clusterName = "";
+/** The name of the cluster whose picture is on the page. It lags behind a new choice. */
+let shownName = "";
 /** @type {ProtocolInfo[]} */
 let protocols = [];
 /** @type {EventSource | null} */
@@ -24,18 +26,25 @@ let stream = null;
 let needsReset = true;
 let isFlying = false;
 let hiddenTimer = 0;
-/** Is called when the page shows the chosen cluster, or says that the cluster is down. */
-let onShown = () => {};
 /** Each connection begins with what the nodes remember. What the page has seen before is not added again. */
 const connection = { seenUntil_us: 0, sampledUntil_us: 0, scenes: 0 };
 
 const clusterSelect = el("select", { id: "cluster" });
 const app = new App({
   features: ["act", "real", "keys", "charts", "lessons"],
-  act: (request) => ask(clusterPath("do"), request),
+  act,
   evidence: () => ask(clusterPath("evidence")),
   keys: (query) => ask(clusterPath("keys"), query),
 });
+
+/**
+ * @param {ActionRequest} request
+ * @returns {Promise<ActionResult>}
+ */
+async function act(request) {
+  if (shownName !== clusterName) throw new Error(`nothing was done: the page does not show ${clusterName} yet`);
+  return ask(clusterPath("do"), request);
+}
 
 /** @param {string} path */
 function clusterPath(path) {
@@ -93,12 +102,12 @@ function onScene({ scene, samples }) {
     app.reset(required(protocols.find(({ name }) => name === scene.protocol)));
   }
   needsReset = false;
+  shownName = clusterName;
   connection.scenes += 1;
   for (const [id, ofNode] of Object.entries(samples)) {
     app.addSamples({ [id]: ofNode.filter(({ at_us }) => at_us > connection.sampledUntil_us) });
   }
   app.showScene(scene, true);
-  onShown();
 }
 
 /** @param {EventsUpdate} update */
@@ -118,7 +127,6 @@ function onEvents({ events, incomplete, since_us }) {
 function onDown(reply) {
   needsReset = true;
   app.showDown(errorText(reply));
-  onShown();
 }
 
 /** Moves the notable messages on the ring for as long as there are any. An idle page draws nothing. */
@@ -133,22 +141,19 @@ function fly() {
 }
 
 /**
- * Shows a cluster, and returns once it is on the page.
+ * Chooses a cluster. The page shows it once its first scene arrives.
  * @param {string} name
- * @returns {Promise<void>}
  */
 function openCluster(name) {
-  if (name === clusterName && !needsReset) return Promise.resolve();
+  history.replaceState(null, "", `#${name}`);
+  if (name === clusterName) return;
   clusterName = name;
   needsReset = true;
   app.leave();
+  app.showDown("loading…");
   clusterSelect.value = name;
-  history.replaceState(null, "", `#${encodeURIComponent(name)}`);
   byId("commands").replaceChildren();
   connect();
-  return new Promise((resolve) => {
-    onShown = resolve;
-  });
 }
 
 /** Offers the clusters that exist now, and returns them. The shown cluster stays in the list. */
@@ -161,18 +166,16 @@ async function listClusters() {
   const isDeleted = clusterName && !list.clusters.some(({ name }) => name === clusterName);
   if (isDeleted) options.push([clusterName, `${clusterName} (deleted)`]);
   offer(clusterSelect, options);
+  if (clusterSelect.value !== clusterName) clusterSelect.value = clusterName;
   return list.clusters;
 }
 
-/**
- * Shows the cluster with this name, or else any cluster.
- * @param {string} wanted
- */
-async function chooseCluster(wanted) {
+/** Shows the cluster that the address names, even if there is none by that name. Without a name, shows any cluster. */
+async function openFirstCluster() {
   const clusters = await listClusters();
   const fallback = clusters.find(({ running }) => running) ?? clusters[0];
-  const cluster = clusters.find(({ name }) => name === wanted) ?? fallback;
-  await openCluster(cluster.name);
+  openCluster(location.hash.slice(1) || fallback.name);
+  window.addEventListener("hashchange", () => openCluster(location.hash.slice(1) || clusterName));
 }
 
 /** Offers the lessons, which open in the playground. */
@@ -193,9 +196,8 @@ async function start() {
   clusterSelect.addEventListener("change", () => openCluster(clusterSelect.value));
   document.addEventListener("visibilitychange", onVisibilityChange);
   onVisibilityChange();
-  const wanted = decodeURIComponent(location.hash.slice(1));
   listLessons().catch((error) => app.say(messageOf(error), false));
-  await chooseCluster(wanted);
+  await openFirstCluster();
   while (true) {
     await new Promise((resolve) => setTimeout(resolve, CLUSTER_POLL_INTERVAL_MS));
     // If the connection is lost, the headline says so.
