@@ -278,13 +278,25 @@ fn a_node_killed_from_outside_is_detected_and_can_be_restarted() {
 #[test]
 fn a_rolling_restart_serves_throughout() {
     let lab = Lab::up(3, Mode::Processes);
-    lab.put("a", "1");
     let before = lab.pids();
-    lab.run(&["cluster", "restart", "--rolling"]).ok();
+    let mut writes = 0;
+    std::thread::scope(|scope| {
+        let restart = scope.spawn(|| lab.run(&["cluster", "restart", "--rolling"]).ok());
+        while !restart.is_finished() {
+            writes += 1;
+            lab.put("a", &writes.to_string());
+            // A put would also succeed after waiting for a quorum to come back.
+            let status = lab.status();
+            let running =
+                status["nodes"].as_array().unwrap().iter().filter(|node| node["state"] == "running");
+            assert!(running.count() >= 2, "more than one node is down: {status:#}");
+        }
+    });
+    assert!(writes > 0, "no call was made during the restart");
     let after = lab.pids();
     assert!(before.iter().all(|pid| !after.contains(pid)), "a node was not restarted: {before:?} {after:?}");
     lab.wait_until("healthy");
-    assert_eq!(lab.get("a"), "1");
+    assert_eq!(lab.get("a"), writes.to_string());
 }
 
 #[test]
@@ -385,11 +397,10 @@ fn a_leader_whose_fsync_stalls_is_replaced() {
 #[test]
 fn the_status_shows_a_slow_disk() {
     let lab = Lab::up(3, Mode::Processes);
-    lab.run(&["disk", "follower", "--slow", "1s"]).ok();
-    lab.put("a", "1");
-    eventually("the status mentions the slow fsync", || {
-        let status = lab.status().to_string();
-        status.contains("fsync").then_some(())
+    lab.run(&["disk", "3", "--slow", "1s"]).ok();
+    eventually("the status says how long the fsync of node 3 takes", || {
+        lab.put("a", "1");
+        lab.status()["nodes"][2]["why"].to_string().contains("last fsync took 1.").then_some(())
     });
     lab.run(&["disk", "all", "--heal"]).ok();
     lab.wait_until("converged");

@@ -1,10 +1,15 @@
 //! The control service.
 
+use std::time::Duration;
+
 use consensusctl_client::proto::pb::control::control_service_client::ControlServiceClient;
 use consensusctl_client::proto::pb::control::{SetAttackRequest, SetDiskFaultRequest, SetPartitionRequest};
-use consensusctl_client::{ControlClient, Error};
+use consensusctl_client::{Client, ControlClient, Error};
 use consensusctl_core::{Attack, NodeId};
+use consensusctl_kv::PutRequest;
+use consensusctl_telemetry::NodeStatus;
 use consensusctl_wal::DiskFault;
+use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 use tonic::transport::Channel;
 
@@ -86,9 +91,70 @@ async fn a_partition_is_set_by_ids_and_addresses_and_all_or_nothing() {
     assert_eq!(status.code(), Code::InvalidArgument);
     assert!(status.message().contains("127.0.0.1:9"), "{}", status.message());
     assert_eq!(control.set_partition(&[]).await.unwrap(), []);
-    for fault in [DiskFault::Slow(TIMEOUT), DiskFault::Stall, DiskFault::Fail, DiskFault::Full, DiskFault::Ok]
-    {
-        control.set_disk_fault(fault).await.unwrap();
+}
+
+/// Starts a node whose disk works for one write, and then has this fault.
+async fn start_with_fault(fault: DiskFault) -> (Served, ControlClient, Client) {
+    let node = start(true).await;
+    let control = operator(&node);
+    let client = client(&node).await;
+    client.put(put("a", "1")).await.unwrap();
+    control.set_disk_fault(fault).await.unwrap();
+    assert_eq!(control.faults().await.unwrap().1, fault);
+    (node, control, client)
+}
+
+/// Waits until the node's status meets a condition.
+async fn wait_for_status(control: &ControlClient, holds: impl Fn(&NodeStatus) -> bool) {
+    let waiting = async {
+        while !holds(&control.status(true).await.unwrap()) {
+            sleep(Duration::from_millis(20)).await;
+        }
+    };
+    timeout(TIMEOUT, waiting).await.expect("the status shows the fault");
+}
+
+#[tokio::test]
+async fn a_slow_disk_delays_a_write() {
+    let delay = Duration::from_millis(300);
+    let (_node, _control, client) = start_with_fault(DiskFault::Slow(delay)).await;
+    let began = Instant::now();
+    client.put(put("a", "2")).await.unwrap();
+    assert!(began.elapsed() >= delay, "{:?}", began.elapsed());
+}
+
+#[tokio::test]
+async fn a_stalled_disk_holds_a_write_back_until_it_is_healed() {
+    let (_node, control, client) = start_with_fault(DiskFault::Stall).await;
+    let write = tokio::spawn(async move { client.put(put("a", "2")).await });
+    wait_for_status(&control, |status| status.measurements.disk.busy_ms >= 300).await;
+    assert!(!write.is_finished());
+    control.set_disk_fault(DiskFault::Ok).await.unwrap();
+    assert_eq!(write.await.unwrap().unwrap().revision, 3);
+}
+
+#[tokio::test]
+async fn a_failing_disk_puts_the_node_into_quarantine() {
+    let (_node, control, client) = start_with_fault(DiskFault::Fail).await;
+    tokio::select! {
+        Ok(written) = client.put(put("a", "2")) => panic!("a failing disk has stored {written:?}"),
+        () = wait_for_status(&control, |status| status.quarantine.is_some()) => {}
+    }
+}
+
+#[tokio::test]
+async fn a_full_disk_is_reported_once_the_log_must_grow() {
+    let (_node, control, client) = start_with_fault(DiskFault::Full).await;
+    let fill = async {
+        loop {
+            // The write fails when the space that the log has reserved is used up.
+            let _ = client.put(PutRequest { value: vec![0; 16 << 10].into(), ..put("a", "") }).await;
+            sleep(Duration::from_millis(1)).await;
+        }
+    };
+    tokio::select! {
+        () = fill => {}
+        () = wait_for_status(&control, |status| status.disk_full) => {}
     }
 }
 

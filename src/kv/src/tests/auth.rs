@@ -526,6 +526,7 @@ fn a_user_may_do_with_a_lease_what_they_may_do_with_its_keys() {
 #[test]
 fn an_operator_who_has_lost_the_password_can_disable_auth() {
     let mut store = protected(StoreConfig::default());
+    assert_eq!(store.execute(&write("z")), Err(KvError::UserEmpty));
     store.disable_auth();
     store.execute(&write("z")).unwrap();
 }
