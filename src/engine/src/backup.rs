@@ -41,12 +41,9 @@ const MAX_RESERVED_BYTES: u64 = 1 << 20;
 /// changes.
 const MAX_ATTESTATION_BYTES: u64 = 64 << 20;
 
-/// What an operator should know about a backup of version 0.2.
-const CONVERTED: &str = "the backup is from version 0.2, and only its checksum was verified: `backup verify` of that \
-                         version also checks its digests and signatures";
-
-/// Builds a state machine from all pieces of a backup of version 0.2, or says what is wrong with them.
-pub type Convert<M> = fn(Vec<Bytes>, FaultModel) -> Result<M, String>;
+/// Restores and verifies the state with this index and digest from all pieces of a backup of version 0.2. The first
+/// argument is the empty state.
+pub type Convert<M> = fn(State<M>, Index, Digest, Vec<Bytes>) -> Result<State<M>, RestoreError>;
 
 /// The state of a replica, read from a backup and checked.
 #[derive(Debug)]
@@ -187,8 +184,7 @@ impl<M: StateMachine> Backup<M> {
 
     /// Like [`read`](Self::read), but with `convert` also accepts a backup of version 0.2.
     ///
-    /// Only the checksum of such a backup is verified. The result has no attestation, because the replicas have signed
-    /// a digest that this version does not compute.
+    /// The result then has no attestation, because the replicas have signed the digest of the old format.
     pub fn read_or_convert(
         input: impl Read,
         empty: M,
@@ -219,17 +215,14 @@ impl<M: StateMachine> Backup<M> {
             return Err(BackupError::UnknownProtocol(protocol));
         };
         let origin = BackupOrigin { cluster_id, protocol, may_be_behind: found & MAY_BE_BEHIND != 0 };
+        let empty = State::new(empty, &Configuration::default(), fault_model);
         if let Some(convert) = convert {
             let pieces = (0..pieces).map(|_| input.take_with_length()).collect::<Result<_, _>>()?;
             input.finish()?;
-            let machine = convert(pieces, fault_model).map_err(BackupError::Damaged)?;
-            let mut state = State::new(machine, &Configuration::default(), fault_model);
-            state.applied = index;
-            let notes = vec![CONVERTED.to_owned()];
-            return Ok(Self { origin, digest: state.digest(), state, attestation: None, notes });
+            let mut state = convert(empty, index, digest, pieces)?;
+            return Ok(Self { origin, digest: state.digest(), state, attestation: None, notes: Vec::new() });
         }
-        let mut restore =
-            M::restore(State::new(empty, &Configuration::default(), fault_model), index, digest);
+        let mut restore = M::restore(empty, index, digest);
         for number in 0..pieces {
             restore.add(number, input.take_with_length()?)?;
         }

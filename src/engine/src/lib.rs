@@ -91,6 +91,7 @@ mod salvage;
 mod sequencer;
 mod snapshot_store;
 mod unknown_commands;
+mod verify;
 
 pub use attestation::Attestation;
 pub use backup::{Backup, BackupError, BackupOrigin, Convert, backup_parts, write_attestation, write_backup};
@@ -103,10 +104,11 @@ pub use loops::core::{CoreInput, CoreLoop, CoreOutput};
 pub use loops::log::{LogJob, LogLoop, SegmentJob, SegmentLoop};
 pub use loops::snapshots::{SnapshotLoop, SnapshotOutput};
 pub use recovery::{EngineConfig, OpenError, Opened, Recovery, open};
-pub use salvage::{Salvage, SalvageReport, Survivor, salvage};
+pub use salvage::{Execute, Remnant, Salvage, SalvageReport, Survivor, salvage, salvage_with};
 pub use sequencer::{Effects, Event, Sequencer, StepObserver};
 pub use snapshot_store::{KeptState, SnapshotResult, SnapshotStore, SnapshotWork};
 pub use unknown_commands::{UndecodableSlot, check_slot};
+pub use verify::verify_contents;
 
 #[cfg(test)]
 mod tests;

@@ -125,6 +125,9 @@ pub enum OpenError {
     /// machine.
     #[error(transparent)]
     Undecodable(#[from] UndecodableSlot),
+    /// The data of an earlier version cannot be converted.
+    #[error("{}: {why}", path.display())]
+    Conversion { path: PathBuf, why: String },
     /// The protocol does not support this attack.
     #[error("{0}")]
     Attack(String),
@@ -157,8 +160,7 @@ pub fn open<P: FullProtocol, M: StateMachine>(
     let last_lsn = log.next_lsn.prev();
     probe!("a log ends with a torn batch", if log.torn.is_some());
     let run = IncarnationStart::new(&data_dir, last_lsn);
-    // A directory that was just created is no copy: an operator has started over.
-    let newer = config.known.filter(|(marker, _)| !run.is_first() && run.lacks(marker));
+    let newer = config.known.filter(|(marker, _)| run.is_behind(marker));
     if let Some((_, new_id)) = newer {
         key.iter().try_for_each(|key| mark_spent(data_dir.disk(), &path, data_dir.owner(), key))?;
         probe!("a node notices an older copy of its data");
@@ -170,13 +172,8 @@ pub fn open<P: FullProtocol, M: StateMachine>(
     // bootstrap members.
     let bootstrap = data_dir.data_id() == DataId::BOOTSTRAP || P::FAULT_MODEL == FaultModel::Byzantine;
     let configuration = if bootstrap { config.configuration } else { Configuration::default() };
-    let (snapshot, state) = load_state(
-        snapshots.reader()?,
-        M::Restore::decode_trusted,
-        empty.clone(),
-        (&configuration, P::FAULT_MODEL),
-        &path,
-    )?;
+    let (snapshot, state) =
+        load_state(snapshots.reader()?, empty.clone(), (&configuration, P::FAULT_MODEL), &path)?;
 
     let setup = Setup {
         id: config.id,
@@ -238,27 +235,38 @@ pub fn open<P: FullProtocol, M: StateMachine>(
     })
 }
 
-/// [`Restore::decode`] or [`Restore::decode_trusted`].
-type PieceDecoder<M> =
-    fn(&State<M>, u32, bytes::Bytes) -> <<M as StateMachine>::Restore as Restore<M>>::Piece;
-
 /// Loads the newest snapshot. Without a snapshot, returns the empty state of the bootstrap members.
 pub(crate) fn load_state<M: StateMachine>(
     reader: Option<SnapshotReader>,
-    decode: PieceDecoder<M>,
     empty: M,
     (bootstrap, fault_model): (&Configuration, FaultModel),
     path: &Path,
 ) -> Result<(Option<SnapshotMeta>, State<M>), OpenError> {
     let Some(reader) = reader else { return Ok((None, State::new(empty, bootstrap, fault_model))) };
-    let meta = reader.meta().clone();
-    let damaged = |source| OpenError::Snapshot { index: meta.index, path: path.to_owned(), source };
+    let state = restore(&reader, empty, fault_model, path)?;
+    Ok((Some(reader.meta().clone()), state))
+}
+
+/// Restores the state in a snapshot of the data directory `path`, and verifies it against the snapshot's digests.
+///
+/// Checksums are not enough: they also fit a value that was damaged in memory before it was written.
+pub(crate) fn restore<M: StateMachine>(
+    reader: &SnapshotReader,
+    empty: M,
+    fault_model: FaultModel,
+    path: &Path,
+) -> Result<State<M>, OpenError> {
+    let meta = reader.meta();
+    let refused = |source| match source {
+        RestoreError::WrongManifest { .. } => reader.contradicts_digests(0).into(),
+        RestoreError::WrongPiece { piece } => reader.contradicts_digests(piece).into(),
+        source => OpenError::Snapshot { index: meta.index, path: path.to_owned(), source },
+    };
     let empty = State::new(empty, &meta.configuration, fault_model);
     let mut restore = M::restore(empty.clone(), meta.index, meta.digest);
-    let decode = |number, piece| decode(&empty, number, piece);
-    reader.read_all(decode, |piece| restore.add_decoded(piece).map_err(damaged))?;
-    let state = restore.finish().map_err(damaged)?;
-    Ok((Some(meta), state))
+    let decode = |number, piece| M::Restore::decode(&empty, number, piece);
+    reader.read_all(decode, |piece| restore.add_decoded(piece).map_err(refused))?;
+    restore.finish().map_err(refused)
 }
 
 pub(crate) fn decode<P: Protocol>(

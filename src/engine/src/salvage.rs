@@ -1,23 +1,23 @@
 //! [`Salvage`]: recovers the state of a stopped cluster, to start a new one from.
 //!
-//! The protocol says which slots follow the snapshot of each node. The slots go through the same [`Executor`] as in a
+//! The protocol says which slots follow the snapshot of each node. The slots go through the same [`apply_slot`] as in a
 //! running node, so the result is a state that the replicas had, or were about to have.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use consensusctl_core::machine::Restore as _;
+use bytes::Bytes;
 use consensusctl_core::{
-    Configuration, Digest, DisasterRecovery, Epoch, FaultModel, Incomplete, Index, NodeId, Protocol,
-    PublicKey, Remains, Salvaged, State, StateMachine, TrustedCluster,
+    Committed, Configuration, DataId, Digest, DisasterRecovery, Epoch, FaultModel, Incomplete, Index, Lsn,
+    NodeId, Protocol, PublicKey, Remains, Salvaged, SnapshotMeta, State, StateMachine, TrustedCluster,
 };
 use consensusctl_wal::{
-    Disk, Identity, IncarnationStart, PeerMarkers, RollbackMarker, SnapshotReader, WalError, is_spent,
+    Disk, Identity, IncarnationStart, PeerMarkers, Readable, RollbackMarker, WalError, is_spent,
     read_as_far_as_possible,
 };
 
 use crate::backup::BackupOrigin;
-use crate::executor::Executor;
+use crate::dedup::apply_slot;
 use crate::recovery::{OpenError, decode, load_state};
 
 /// The files of a stopped node.
@@ -61,13 +61,42 @@ pub struct Salvage<M> {
 /// A callback that receives, for each node, the state recovered from its data or the reason why recovery failed.
 pub type SalvageReport<'a, M> = &'a mut dyn FnMut(NodeId, Result<&Salvage<M>, OpenError>);
 
-/// The starting point for rebuilding one node's state: its snapshot, and what else was read from its directory besides
-/// the log records.
-struct Base<'a> {
-    node: &'a Survivor,
-    cluster_id: u64,
-    snapshot: Option<SnapshotReader>,
-    damage: Option<WalError>,
+/// What could be read from the files of a stopped node.
+pub struct Remnant<M> {
+    /// The owner of the files.
+    pub owner: Identity,
+    /// The id of the data directory, unless the directory may have lost records: see [`Survivor::intact_id`].
+    pub intact: Option<DataId>,
+    /// The snapshot that `execute` begins with; `None` for the empty state.
+    pub snapshot: Option<SnapshotMeta>,
+    /// The records before the first damage.
+    pub records: Vec<(Lsn, Bytes)>,
+    /// The first damage in the log.
+    pub damage: Option<WalError>,
+    /// Builds the node's state. Only one state at a time needs to be in memory.
+    pub execute: Execute<M>,
+}
+
+/// Loads a snapshot, and executes these slots after it.
+pub type Execute<M> = Box<dyn FnOnce(&[Committed]) -> Result<State<M>, OpenError>>;
+
+impl Survivor {
+    /// The id of the node's data directory, if the directory still has all that the node has promised. `found` is its
+    /// content, and `marker` the node's rollback marker outside the directory.
+    pub fn intact_id(
+        &self,
+        disk: &dyn Disk,
+        found: &Readable,
+        marker: Option<RollbackMarker>,
+    ) -> Option<DataId> {
+        let reached = found.reached?;
+        let run = IncarnationStart { found: reached, ..IncarnationStart::default() };
+        let known = RollbackMarker::furthest(marker, &PeerMarkers::read(disk, &self.dir).unwrap_or_default());
+        let is_intact = found.damage.is_none()
+            && self.key.is_none_or(|key| is_spent(disk, &self.dir, &key).is_ok_and(|spent| !spent))
+            && known.is_none_or(|known| !run.lacks(&known));
+        is_intact.then_some(reached.data_id)
+    }
 }
 
 /// Recovers a state from the files of each stopped node, and returns the most trustworthy and complete one.
@@ -80,12 +109,24 @@ pub fn salvage<P: DisasterRecovery, M: StateMachine>(
     (trusted, empty): (&TrustedCluster, &M),
     report: SalvageReport<'_, M>,
 ) -> Option<Salvage<M>> {
-    let mut bases = Vec::new();
+    salvage_with::<P, M>(survivors, trusted, &|node| read::<P, M>(disk, node, trusted, empty.clone()), report)
+}
+
+/// Like [`salvage`], with another way to `read` the files of a node.
+pub fn salvage_with<P: DisasterRecovery, M: StateMachine>(
+    survivors: &[Survivor],
+    trusted: &TrustedCluster,
+    read: &dyn Fn(&Survivor) -> Result<Remnant<M>, OpenError>,
+    report: SalvageReport<'_, M>,
+) -> Option<Salvage<M>> {
+    let mut remnants = Vec::new();
     let mut remains = Vec::new();
     for node in survivors {
-        match read::<P>(disk, node, trusted) {
-            Ok((base, log)) => {
-                bases.push(base);
+        let read =
+            read(node).and_then(|mut remnant| Ok((take_log::<P, M>(node, &mut remnant, trusted)?, remnant)));
+        match read {
+            Ok((log, remnant)) => {
+                remnants.push((node, remnant));
                 remains.push(log);
             }
             Err(error) => report(node.id, Err(error)),
@@ -94,10 +135,11 @@ pub fn salvage<P: DisasterRecovery, M: StateMachine>(
     let adversaries = (P::FAULT_MODEL == FaultModel::Byzantine).then(|| trusted.keys.checkpoint().min_faults);
     // One for each different state.
     let mut states: Vec<Salvage<M>> = Vec::new();
-    for (base, salvaged) in bases.into_iter().zip(P::salvage(trusted, remains)) {
-        let Survivor { id, dir, .. } = base.node;
+    for ((Survivor { id, dir, .. }, remnant), salvaged) in
+        remnants.into_iter().zip(P::salvage(trusted, remains))
+    {
         let salvaged = salvaged.map_err(|source| OpenError::Recover { path: dir.clone(), source });
-        match salvaged.and_then(|salvaged| execute::<P, M>(base, salvaged, trusted, empty.clone())) {
+        match salvaged.and_then(|salvaged| finish(remnant, salvaged, trusted)) {
             Ok(state) => {
                 report(*id, Ok(&state));
                 keep(&mut states, state, adversaries);
@@ -108,78 +150,78 @@ pub fn salvage<P: DisasterRecovery, M: StateMachine>(
     states.into_iter().next()
 }
 
-fn read<'a, P: Protocol>(
+fn read<P: Protocol, M: StateMachine>(
     disk: &dyn Disk,
-    node: &'a Survivor,
-    trusted: &TrustedCluster,
-) -> Result<(Base<'a>, Remains<P::Record>), OpenError> {
-    let found = read_as_far_as_possible(disk, &node.dir)?;
-    let owner = Identity { cluster_id: trusted.cluster_id, node: node.id, protocol: P::NAME.to_owned() };
-    owner.check(&node.dir, &found.identity)?;
-    let is_intact = found.damage.is_none()
-        && node.key.is_none_or(|key| is_spent(disk, &node.dir, &key).is_ok_and(|spent| !spent));
-    let remains = Remains {
-        id: node.id,
-        intact: found
-            .reached
-            .filter(|reached| is_intact && !is_old_copy(disk, node, &owner, *reached))
-            .map(|it| it.data_id),
-        key: node.key,
-        snapshot: found.snapshot.as_ref().map(|reader| reader.meta().clone()),
-        records: found
-            .records
-            .into_iter()
-            .map(|record| decode::<P>(record, &node.dir))
-            .collect::<Result<_, _>>()?,
-    };
-    let damage = found.damage.map(|damage| damage.error);
-    Ok((Base { node, cluster_id: found.identity.cluster_id, snapshot: found.snapshot, damage }, remains))
-}
-
-/// Whether the node would find at its next start that its data directory is an older copy.
-fn is_old_copy(disk: &dyn Disk, node: &Survivor, owner: &Identity, found: RollbackMarker) -> bool {
-    let run = IncarnationStart { found, ..IncarnationStart::default() };
-    let outside = RollbackMarker::read(disk, &node.marker, owner).ok().flatten();
-    let inside = PeerMarkers::read(disk, &node.dir).ok().and_then(|markers| markers.reached);
-    outside.or(inside).is_some_and(|marker| run.lacks(&marker))
-}
-
-fn execute<P: Protocol, M: StateMachine>(
-    base: Base<'_>,
-    Salvaged { slots, committed, incomplete }: Salvaged,
+    node: &Survivor,
     trusted: &TrustedCluster,
     empty: M,
-) -> Result<Salvage<M>, OpenError> {
+) -> Result<Remnant<M>, OpenError> {
+    let found = read_as_far_as_possible(disk, &node.dir)?;
+    let marker = RollbackMarker::read(disk, &node.marker, &found.identity).ok().flatten();
+    let intact = node.intact_id(disk, &found, marker);
+    let Readable { identity: owner, snapshot: reader, records, damage, .. } = found;
+    let snapshot = reader.as_ref().map(|reader| reader.meta().clone());
     let bootstrap = Configuration::without_addresses(trusted.members.iter().copied());
-    // The directory may be that of a Byzantine replica, so every piece is checked.
-    let (meta, state) =
-        load_state(base.snapshot, M::Restore::decode, empty, (&bootstrap, P::FAULT_MODEL), &base.node.dir)?;
-    let (epoch, configuration) =
-        meta.map_or((Epoch::ZERO, bootstrap), |meta| (meta.epoch, meta.configuration));
-    let last_epoch = slots.last().map_or(epoch, |slot| slot.epoch);
-    // No client waits here, and no checkpoint is cut into pieces.
-    let origin = (NodeId::ZERO, 0);
-    let piece_bytes = usize::MAX;
-    let mut executor =
-        Executor::new(state, P::FAULT_MODEL, origin, Arc::new(configuration), epoch, piece_bytes);
+    let dir = node.dir.clone();
+    let execute = Box::new(move |slots: &[Committed]| {
+        let (_, mut state) = load_state(reader, empty, (&bootstrap, P::FAULT_MODEL), &dir)?;
+        for slot in slots {
+            apply_slot(&mut state, slot, P::FAULT_MODEL, &mut ());
+        }
+        Ok(state)
+    });
+    Ok(Remnant { owner, intact, snapshot, records, damage: damage.map(|damage| damage.error), execute })
+}
+
+/// Checks that `remnant` belongs to `node`, and takes its records for the protocol.
+fn take_log<P: Protocol, M>(
+    node: &Survivor,
+    remnant: &mut Remnant<M>,
+    trusted: &TrustedCluster,
+) -> Result<Remains<P::Record>, OpenError> {
+    let owner = Identity { cluster_id: trusted.cluster_id, node: node.id, protocol: P::NAME.to_owned() };
+    owner.check(&node.dir, &remnant.owner)?;
+    let records =
+        std::mem::take(&mut remnant.records).into_iter().map(|record| decode::<P>(record, &node.dir));
+    Ok(Remains {
+        id: node.id,
+        intact: remnant.intact,
+        key: node.key,
+        snapshot: remnant.snapshot.clone(),
+        records: records.collect::<Result<_, _>>()?,
+    })
+}
+
+/// Executes the slots that the protocol has found for a node.
+fn finish<M: StateMachine>(
+    Remnant { owner, snapshot, damage, execute, .. }: Remnant<M>,
+    Salvaged { slots, committed, incomplete }: Salvaged,
+    trusted: &TrustedCluster,
+) -> Result<Salvage<M>, OpenError> {
+    let mut state = execute(&slots)?;
+    let (mut epoch, mut configuration) = match snapshot {
+        Some(meta) => (meta.epoch, Arc::new(meta.configuration)),
+        None => (Epoch::ZERO, Arc::new(Configuration::without_addresses(trusted.members.iter().copied()))),
+    };
     for slot in slots {
-        executor.replay(&slot);
+        epoch = slot.epoch;
+        configuration = slot.configuration.unwrap_or(configuration);
     }
     Ok(Salvage {
-        id: base.node.id,
+        id: owner.node,
         origin: BackupOrigin {
-            cluster_id: base.cluster_id,
-            protocol: P::NAME.to_owned(),
+            cluster_id: owner.cluster_id,
+            protocol: owner.protocol,
             may_be_behind: incomplete.is_some(),
         },
-        digest: executor.digest(),
-        state: executor.state().clone(),
-        last: (last_epoch, executor.state().applied),
+        digest: state.digest(),
+        last: (epoch, state.applied),
+        state,
         committed,
         incomplete,
-        configuration: Arc::clone(executor.configuration()),
+        configuration,
         agree: 1,
-        damage: base.damage,
+        damage,
     })
 }
 

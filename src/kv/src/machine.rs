@@ -85,13 +85,12 @@ impl StateMachine for Store {
     }
 
     fn has_background_work(&self) -> bool {
-        !self.is_settled() || self.mvcc.tree.has_deferred_hashing()
+        !self.is_settled()
     }
 
-    /// Performs one step of the cleanup that large deletions have deferred, and of the hashing that a start has deferred.
+    /// Performs one step of the cleanup that large deletions have deferred.
     fn do_background_work(&mut self) {
         self.mvcc.settle(self.config.background_step);
-        self.mvcc.tree.hash_deferred(self.config.background_step);
     }
 
     /// Clones the store for computing a digest. First updates the cached hashes of everything but the keys, so that the

@@ -10,6 +10,8 @@
 //! A program with a protocol of its own makes an entry with [`Entry::of`], and passes it to the command line together
 //! with [`BUILT_IN`].
 
+mod version_0_2;
+
 use consensusctl_pbft as pbft;
 use consensusctl_pbft::Pbft;
 use consensusctl_raft::Raft;
@@ -18,10 +20,14 @@ use consensusctl_server::registry::Entry;
 use consensusctl_sim::Simulator;
 
 /// Raft: five nodes by default, with ports from 5001.
-pub static RAFT: Entry = Entry::of::<Raft>().with_nodes(5).with_port(5001);
+pub static RAFT: Entry =
+    Entry::of::<Raft>().with_nodes(5).with_port(5001).with_earlier_version(version_0_2::of::<Raft>());
 
 /// PBFT: with ports from 6001, and a quorum client.
-pub static PBFT: Entry = Entry::of::<Pbft>().with_port(6001).with_voting_client::<pbft::Client>();
+pub static PBFT: Entry = Entry::of::<Pbft>()
+    .with_port(6001)
+    .with_voting_client::<pbft::Client>()
+    .with_earlier_version(version_0_2::of::<Pbft>());
 
 /// The built-in protocols, Raft and PBFT, each paired with its simulator. Raft is the command line's default.
 pub static BUILT_IN: [(&Entry, Option<Simulator>); 2] =

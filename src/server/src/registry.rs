@@ -15,7 +15,7 @@ use consensusctl_core::text::{counted, joined};
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{
     Attack, AttackKind, BootstrapMember, Configuration, Decode, FaultModel, InvalidOption, JudgeEvidence,
-    Message, MessageKind, OptionRules, Presentation, Protocol, ProvenMembers, StateMachine as _,
+    Lsn, Message, MessageKind, OptionRules, Presentation, Protocol, ProvenMembers, StateMachine as _,
     TrustedCluster, Vocabulary, VotingClient,
 };
 use consensusctl_engine as engine;
@@ -23,7 +23,7 @@ use consensusctl_engine::{Backup, Salvage, SalvageReport, Survivor};
 use consensusctl_kv::Store;
 use consensusctl_node::{NodeConfig, StartError};
 use consensusctl_telemetry::Event;
-use consensusctl_wal::{RealDisk, WalError, WalOptions};
+use consensusctl_wal::{DirectoryReport, Identity, RealDisk, WalError, WalOptions, verify_files};
 
 use crate::StoreLimits;
 use crate::node::Node;
@@ -62,6 +62,10 @@ pub struct Entry {
     pub connect_equivocating: Option<Connect>,
     /// Reads the data of stopped nodes. See [`engine::salvage`].
     pub salvage: ReadSurvivors,
+    /// Checks the snapshot and the records of a data directory. See [`engine::verify_contents`].
+    verify_contents: VerifyContents,
+    /// Reads what an earlier version has stored. `None` if the protocol's files have never had another format.
+    pub earlier_version: Option<EarlierVersion>,
     /// Writes the data directory of a bootstrap member of a new cluster. See [`Backup::restore_to`].
     pub write_bootstrap: WriteBootstrap,
     /// Starts a node. Must be called within a tokio runtime.
@@ -89,6 +93,20 @@ pub type WriteBootstrap =
     fn(&mut Backup<Store>, &Path, (&BootstrapMember, &Configuration), WalOptions) -> Result<(), WalError>;
 
 type ReadSurvivors = fn(&[Survivor], &TrustedCluster, SalvageReport<'_, Store>) -> Option<Salvage<Store>>;
+
+type VerifyContents = fn(&DirectoryReport, Vec<(Lsn, Bytes)>) -> Result<(), WalError>;
+
+/// How `cluster recover` reads the files of an earlier version.
+#[derive(Clone, Copy, Debug)]
+pub struct EarlierVersion {
+    /// Converts the text of a configuration file. Returns `None` if the file has no setting of that version.
+    pub convert_settings: fn(&str) -> Option<String>,
+    /// Like [`Entry::salvage`]. The trusted members are the latest ones, and the last argument has the bootstrap members.
+    pub salvage: ConvertSurvivors,
+}
+
+type ConvertSurvivors =
+    fn(&[Survivor], &TrustedCluster, SalvageReport<'_, Store>, &Configuration) -> Option<Salvage<Store>>;
 
 /// The protocols of this process.
 static REGISTERED: OnceLock<Vec<&'static Entry>> = OnceLock::new();
@@ -129,6 +147,10 @@ impl Entry {
             salvage: |nodes, trusted, report| {
                 engine::salvage::<P, Store>(&RealDisk, nodes, (trusted, &Store::new()), report)
             },
+            verify_contents: |report, records| {
+                engine::verify_contents::<P, Store>(&RealDisk, report, records, Store::new())
+            },
+            earlier_version: None,
             write_bootstrap: |backup, dir, member, options| {
                 backup.restore_to::<P>(Arc::new(RealDisk), dir, member, options).map(drop)
             },
@@ -152,6 +174,12 @@ impl Entry {
     #[must_use]
     pub const fn with_port(self, default_port: u16) -> Self {
         Self { default_port, ..self }
+    }
+
+    /// Sets how to read the files of an earlier version.
+    #[must_use]
+    pub const fn with_earlier_version(self, version: EarlierVersion) -> Self {
+        Self { earlier_version: Some(version), ..self }
     }
 
     /// Sets the client of a protocol that tolerates Byzantine faults.
@@ -216,6 +244,30 @@ pub fn find(name: &str) -> Option<&'static Entry> {
 pub fn named(name: &str) -> Result<&'static Entry, String> {
     let known = || joined(protocols().map(|entry| entry.name));
     find(name).ok_or_else(|| format!("unknown protocol {name}; known protocols: {}", known()))
+}
+
+/// Checks a data directory for everything that keeps its node from starting, or from voting. Changes nothing.
+///
+/// If `owner` is given, the directory must belong to that node. The rollback marker is expected next to the directory,
+/// where a supervisor keeps it. Returns an error only if the directory cannot be read at all.
+pub fn verify_data_dir(dir: &Path, owner: Option<&Identity>) -> Result<DirectoryReport, WalError> {
+    let marker = dir.file_name().map(|_| dir.with_added_extension("marker"));
+    let mut records = Vec::new();
+    let mut report = verify_files(&RealDisk, dir, owner, marker.as_deref(), &mut |lsn, record| {
+        records.push((lsn, record));
+    })?;
+    if report.problems.is_empty()
+        && let Some(entry) = report.identity.as_ref().and_then(|owner| find(&owner.protocol))
+        && let Err(problem) = (entry.verify_contents)(&report, records)
+    {
+        report.problems.push(problem);
+    }
+    Ok(report)
+}
+
+/// Converts the text of a configuration file that an earlier version has written. `None` for any other file.
+pub fn convert_settings(text: &str) -> Option<String> {
+    protocols().filter_map(|entry| entry.earlier_version).find_map(|version| (version.convert_settings)(text))
 }
 
 /// Returns the message kinds of the protocol that produced these recorded events.

@@ -45,8 +45,20 @@ pub enum Defect {
     SnapshotTableChecksum,
     #[error("piece {number} at offset {offset} does not match its checksum")]
     SnapshotPieceChecksum { number: u32, offset: u64 },
+    #[error("piece {number} passes its checksum, but does not match the digests of the state")]
+    SnapshotPieceDigest { number: u32 },
     #[error("its index is {index}, which does not match its name")]
     SnapshotMisnamed { index: Index },
+
+    // A data directory as a whole.
+    #[error(
+        "it has lost records that were durable, or is an older copy, so acknowledged writes may be missing"
+    )]
+    RecordsLost,
+    #[error("the restore of a backup to it was interrupted")]
+    PartlyRestored,
+    #[error("a node refuses its content: {0}")]
+    Refused(String),
 
     // Files that have changed under a running node.
     #[error("another file has replaced it")]
@@ -72,7 +84,9 @@ impl Defect {
             Self::NotASegment
             | Self::SegmentHeaderTruncated
             | Self::SegmentHeaderChecksum
-            | Self::SegmentLength { .. } => {
+            | Self::SegmentLength { .. }
+            | Self::RecordsLost
+            | Self::Refused(_) => {
                 "Let the node fetch the log from the others with `member recover`. If the others have no quorum, use \
                  `cluster recover` or `backup restore`"
             }
@@ -88,10 +102,12 @@ impl Defect {
             | Self::SnapshotHeaderMalformed(_)
             | Self::SnapshotFooter
             | Self::SnapshotTableChecksum
-            | Self::SnapshotPieceChecksum { .. } => {
+            | Self::SnapshotPieceChecksum { .. }
+            | Self::SnapshotPieceDigest { .. } => {
                 "Let the node fetch a snapshot from the others with `member recover`. If no other node has the data, \
                  use `backup restore`"
             }
+            Self::PartlyRestored => "Repeat the restore",
             Self::Replaced | Self::Overwritten | Self::Resized { .. } => {
                 "Stop the program that writes to the data directory, and run `doctor` before you stop the node"
             }

@@ -66,10 +66,13 @@ pub enum WalError {
     NewerFormat { path: PathBuf, found: u32, known: u32 },
     /// A file was written by an older version of the program.
     #[error(
-        "{path} has format {found}, from an older consensusctl, but this version reads only format {known}; use the \
-         older version. To upgrade, run `backup save` with the older version, and `backup restore` with this version"
+        "{path} has format {found}, from an older consensusctl, but this version reads only format {known}; nothing \
+         was changed. Convert the data with `consensusctl cluster recover`"
     )]
     OlderFormat { path: PathBuf, found: u32, known: u32 },
+    /// A snapshot holds a state that the reader does not know, so that only its checksums could be verified.
+    #[error("{path} holds the state of another release, or of a program that embeds the library")]
+    OtherState { path: PathBuf },
     /// Another node has the data directory open.
     #[error("{dir} is in use by a running node; stop it first, or choose another data directory")]
     InUse { dir: PathBuf },

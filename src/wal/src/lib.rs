@@ -90,7 +90,7 @@ pub use identity::Identity;
 pub use log::prepare::{Preparation, Prepared};
 pub use log::reader::LogReader;
 pub use log::recovery::{Opened, TornTail};
-pub use log::segment::FORMAT;
+pub use log::segment::{FORMAT, Format};
 pub use log::{LogCounters, Probe, Wal};
 pub use options::WalOptions;
 pub use snapshot::{SnapshotReader, SnapshotWriter, Snapshots};
@@ -98,10 +98,10 @@ pub use tools::clean::{DataDirContents, DataDirFile, clean, in_use, list_data_di
 pub use tools::inspect::{
     BatchReport, BatchState, InspectOptions, InspectedEntry, RecordReport, Render, SegmentReport, inspect,
 };
-pub use tools::owners::{directory_owner, file_owners, small_file_owner};
-pub use tools::repair::{Cut, Damage, Readable, cut_off, read_as_far_as_possible};
+pub use tools::owners::{directory_owner, file_owners, older_owner, small_file_owner};
+pub use tools::repair::{Cut, Damage, Readable, cut_off, read_as_far_as_possible, read_in_format};
 pub use tools::restoring::{is_partly_restored, restore_into, restored_from};
-pub use tools::verify::{DirectoryReport, SnapshotReport, verify, verify_as};
+pub use tools::verify::{DirectoryReport, SnapshotReport, verify, verify_files};
 #[cfg(unix)]
 pub use {directory::bytes_on_disk, directory::small_file::replace_file, disk::RealDisk};
 

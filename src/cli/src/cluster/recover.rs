@@ -1,21 +1,24 @@
-//! `cluster recover`: a new cluster with the data of one that has permanently lost its quorum.
+//! `cluster recover`: a new cluster with the data of one that has permanently lost its quorum, or that an earlier
+//! version has written.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use consensusctl_cluster::config::ClusterConfig;
-use consensusctl_cluster::{RevisionBump, salvage};
+use consensusctl_cluster::config::{ClusterConfig, Draft};
+use consensusctl_cluster::{ClusterDir, RevisionBump, StateDir, salvage};
 use consensusctl_core::text::{counted, joined};
 use consensusctl_core::{Incomplete, NodeId, SuggestedCommand, Tally};
 use consensusctl_engine::Salvage;
 use consensusctl_kv::Store;
-use consensusctl_wal::{RealDisk, directory_owner, in_use};
+use consensusctl_server::registry;
+use consensusctl_wal::{Identity, RealDisk, WalError, directory_owner, in_use, older_owner};
 
 use super::launch::{NewClusterArgs, write_new, write_temporary};
 use crate::shell::cluster_files::ClusterFiles;
 use crate::shell::files::NewFile;
+use crate::shell::select::{Selection, default_data_dir};
 use crate::{CliContext, CliError, CliResult};
 
 const EXAMPLES: &str = "\
@@ -25,8 +28,8 @@ Examples:
   consensusctl cluster recover --config cluster.toml --data-dir /var/lib/consensusctl/node-1
                                             on a surviving host: see docs/how-to/backup.md
 
-The new cluster has its own id. The old one is not changed. Use this only if a quorum of the old nodes is lost: \
-otherwise, start them again, and use `member recover` for the others.";
+The new cluster has its own id. The old one is not changed. Use this if version 0.2 has written the data, or if a \
+quorum of the old nodes is lost: otherwise, start them again, and use `member recover` for the others.";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -52,12 +55,14 @@ pub(crate) struct RecoverArgs {
 }
 
 pub(crate) async fn run(context: &mut CliContext<'_>, args: &RecoverArgs) -> CliResult {
-    let files = ClusterFiles::chosen(context)?;
+    let (files, file) = chosen(context)?;
     files.refuse_running(
         "if a quorum of its nodes can be started, it needs no new cluster; otherwise, stop it first",
     )?;
-    let file = files.config_file(context)?;
-    let config = ClusterConfig::load(&file)?;
+    let config = match converted_settings(&file) {
+        Some(text) => Draft::parse(&text, &file, None)?.into_new(),
+        None => ClusterConfig::load(&file)?,
+    };
     let stays_here = files.are_all_here() || args.new_name.is_some() || args.new != NewClusterArgs::default();
     let out = args.out.as_deref().or((!stays_here).then_some(Path::new("recovered.backup")));
     if out.is_some() && args.bump != RevisionBump::default() {
@@ -94,6 +99,48 @@ pub(crate) async fn run(context: &mut CliContext<'_>, args: &RecoverArgs) -> Cli
     let old = files.cluster_name(&config);
     context.select.cluster = Some(args.new_name.clone().unwrap_or_else(|| format!("{old}-recovered")));
     args.new.start(context, (backup.path(), args.bump), config.protocol).await.map(drop)
+}
+
+/// The files of the chosen cluster, and its configuration file. Unlike other commands, accepts the configuration of an
+/// earlier version.
+fn chosen(context: &mut CliContext<'_>) -> CliResult<(ClusterFiles, PathBuf)> {
+    let is_only_candidate = context.select.cluster.is_none()
+        && context.select.endpoints.is_empty()
+        && context.state().and_then(|state| Ok(state.clusters()?)).unwrap_or_default().is_empty();
+    let file = match context.selection() {
+        Ok(Selection::File(file)) => Some(file),
+        // Choosing ./cluster.toml includes reading it.
+        Err(_) if is_only_candidate => Some(context.select.node_file()),
+        _ => None,
+    };
+    if let Some(file) = file.filter(|file| converted_settings(file).is_some()) {
+        return Ok((supervised_dir(&file).map_or(ClusterFiles::UNMANAGED, ClusterFiles::of), file));
+    }
+    let files = ClusterFiles::chosen(context)?;
+    let file = files.config_file(context)?;
+    Ok((files, file))
+}
+
+/// The text of a configuration file with the current names of its settings. `None` unless an earlier version has written
+/// the file.
+fn converted_settings(file: &Path) -> Option<String> {
+    registry::convert_settings(&std::fs::read_to_string(file).ok()?)
+}
+
+/// The directory of the cluster for which a supervisor has written this configuration file, if any.
+fn supervised_dir(file: &Path) -> Option<ClusterDir> {
+    let file = file.canonicalize().ok()?;
+    let state = StateDir::new(Some(file.parent()?.parent()?.to_owned())).ok()?;
+    let dir = state.cluster(file.parent()?.file_name()?.to_str()?).ok()?;
+    (dir.config() == file && dir.served().exists()).then_some(dir)
+}
+
+/// The owner of a data directory of this or an earlier version.
+fn owner_of(dir: &Path) -> Result<Option<Identity>, WalError> {
+    match older_owner(&RealDisk, dir) {
+        Some(owner) => Ok(Some(owner)),
+        None => directory_owner(&RealDisk, dir),
+    }
 }
 
 fn next_steps(config: &Path, backup: &Path, names_dirs: bool) -> String {
@@ -164,7 +211,10 @@ fn candidates(
     }
     let mut found = BTreeMap::new();
     for id in members {
-        let path = files.data_dir(context, id)?;
+        let path = match files.dir() {
+            Some(dir) => dir.node_dir(id),
+            None => default_data_dir(context, config, id)?,
+        };
         if from.map_or(path.is_dir(), |from| from == id) {
             found.insert(id, path);
         }
@@ -173,7 +223,7 @@ fn candidates(
         return Ok(found);
     }
     // Clusters with the same name have the same default directories.
-    found.retain(|_, path| directory_owner(&RealDisk, path) != Ok(None));
+    found.retain(|_, path| owner_of(path) != Ok(None));
     owners(config, &found.into_values().collect::<Vec<_>>())
 }
 
@@ -185,7 +235,7 @@ fn owners(config: &ClusterConfig, dirs: &[PathBuf]) -> CliResult<BTreeMap<NodeId
     let mut owners = BTreeMap::new();
     for dir in dirs {
         let refuse = |why: String| Err(CliError::usage(format!("{} {why}", dir.display())));
-        let Some(owner) = directory_owner(&RealDisk, dir)? else {
+        let Some(owner) = owner_of(dir)? else {
             return refuse("is not a data directory".to_owned());
         };
         if owner.cluster_id != config.cluster_id {

@@ -10,12 +10,14 @@ use std::io::{BufReader, Read, Seek};
 use std::path::{Path, PathBuf};
 
 use bump::RevisionBump;
-use consensusctl_core::{BootstrapMember, Keys, NodeId};
+use consensusctl_core::{BootstrapMember, Keys, NodeId, TrustedCheckpoint, TrustedCluster};
 use consensusctl_engine::{Backup, Salvage, SalvageReport, Survivor};
-use consensusctl_kv::Store;
+use consensusctl_kv::{Store, version_0_2};
 use consensusctl_node::wall_time;
 use consensusctl_server::{etcd_snapshot, registry};
-use consensusctl_wal::{RealDisk, WalOptions, holds_data, is_partly_restored, list_data_dir, restore_into};
+use consensusctl_wal::{
+    RealDisk, WalOptions, holds_data, is_partly_restored, list_data_dir, older_owner, restore_into,
+};
 use first_starts::{FirstStarts, Revisions};
 
 use crate::config::ClusterConfig;
@@ -36,7 +38,7 @@ pub fn read_backup<R: Read + Seek>(file: &Path, observe: impl FnOnce(File) -> R)
             return Ok(etcd_snapshot::read(observe(input), registry::default_protocol().name)?);
         }
         let input = BufReader::new(observe(input));
-        Backup::read_or_convert(input, Store::new(), fault_model, Some(Store::from_version_0_2))
+        Backup::read_or_convert(input, Store::new(), fault_model, Some(version_0_2::restore))
     };
     read().map_err(|error| Error::usage(format!("cannot use the backup {}: {error}", file.display())))
 }
@@ -121,7 +123,8 @@ pub(crate) fn restore_from(
     Ok(backup.warnings())
 }
 
-/// Recovers the best available state from the surviving data directories `dirs`.
+/// Recovers the best available state from the surviving data directories `dirs`, which may be those of an earlier
+/// version.
 ///
 /// `supervised` is the cluster's directory if a supervisor ran the cluster. It is used to find the rollback markers, in
 /// which nodes record their durable log positions.
@@ -137,5 +140,24 @@ pub fn salvage(
         marker: supervised.map(|cluster| cluster.node_marker(id)).unwrap_or_default(),
         key: config.member(id).and_then(|member| member.public_key),
     };
-    (config.entry().salvage)(&dirs.iter().map(survivor).collect::<Vec<_>>(), &trusted_cluster(config), report)
+    let survivors: Vec<_> = dirs.iter().map(survivor).collect();
+    let is_older = dirs.values().any(|dir| older_owner(&RealDisk, dir).is_some());
+    match config.entry().earlier_version {
+        Some(version) if is_older => {
+            (version.salvage)(&survivors, &latest_members(config), report, &config.bootstrap())
+        }
+        _ => (config.entry().salvage)(&survivors, &trusted_cluster(config), report),
+    }
+}
+
+/// Trusts the members that the operator's file lists, without a proof that leads to them from the bootstrap members.
+fn latest_members(config: &ClusterConfig) -> TrustedCluster {
+    let keys = config.members.iter().filter_map(|member| Some((member.id, member.public_key?))).collect();
+    let checkpoint =
+        TrustedCheckpoint { min_faults: config.trusted().min_faults, ..TrustedCheckpoint::default() };
+    TrustedCluster {
+        cluster_id: config.cluster_id,
+        members: config.members.iter().map(|member| member.id).collect(),
+        keys: Keys::public_only(keys).trusting(checkpoint),
+    }
 }

@@ -8,10 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use consensusctl_core::{NodeId, PublicKey};
+use consensusctl_server::registry::verify_data_dir;
 use consensusctl_telemetry::ConfigurationReport;
-use consensusctl_wal::{
-    Identity, RealDisk, clean, file_owners, in_use, is_spent, small_file_owner, verify_as,
-};
+use consensusctl_wal::{Identity, RealDisk, clean, file_owners, in_use, is_spent, small_file_owner};
 use tokio::time::Instant;
 
 use super::operations::{POLL_INTERVAL, Progress};
@@ -232,7 +231,7 @@ impl Supervisor {
 /// `wal repair` can leave a directory in this state.
 fn is_repaired(dir: &Path, owner: &Identity, key: &PublicKey) -> bool {
     is_spent(&RealDisk, dir, key).unwrap_or(false)
-        && verify_as(&RealDisk, dir, Some(owner)).is_ok_and(|report| report.problems.is_empty())
+        && verify_data_dir(dir, Some(owner)).is_ok_and(|report| report.problems.is_empty())
 }
 
 /// Fails if `dir` contains files of another node, and none of `owner`.

@@ -125,10 +125,7 @@ impl Markers {
         probe!("a node starts with a clock that is behind its last incarnation", if config.started.0 < floor);
         EngineConfig {
             create: config.create.map(|id| if id == DataId::BOOTSTRAP { id } else { id.above(floor) }),
-            known: old_copy
-                .map(RollbackMarker::beyond)
-                .or(self.own)
-                .or(self.of_peers.reached)
+            known: RollbackMarker::furthest(self.own, &self.of_peers)
                 .map(|known| (known, new_id.above(floor))),
             set_aside: old_copy.filter(|_| set_aside),
             committed,

@@ -58,8 +58,6 @@ pub trait Snapshot: Debug + Send + Sync {
 /// Builds a state from the pieces of a snapshot, which come in order, but may come from a Byzantine replica. Each piece
 /// must be checked before it has any effect, against the digest of the state or a digest in an earlier piece. Each
 /// piece after the first must add something that was missing: otherwise, a peer could send correct pieces forever.
-///
-/// Only the pieces that come from [`decode_trusted`](Self::decode_trusted) need no check.
 pub trait Restore<M>: Debug + Send {
     /// A piece that was decoded and hashed, but not checked.
     type Piece: Send;
@@ -67,15 +65,6 @@ pub trait Restore<M>: Debug + Send {
     /// Decodes and hashes a piece. This work needs none of the other pieces, so several threads can share it. `empty`
     /// is the state with which the restore has begun.
     fn decode(empty: &State<M>, number: u32, piece: Bytes) -> Self::Piece;
-
-    /// Decodes a piece of a snapshot that a starting node loads from its own disk.
-    ///
-    /// The node has written that snapshot from its own state, or has checked each piece on arrival, and checksums
-    /// protect the file. So the piece need not be checked, and hashing can be left to
-    /// [background work](super::StateMachine::do_background_work).
-    fn decode_trusted(empty: &State<M>, number: u32, piece: Bytes) -> Self::Piece {
-        Self::decode(empty, number, piece)
-    }
 
     /// Adds the next piece. An error changes nothing, and the piece may be fetched from another source.
     fn add_decoded(&mut self, piece: Self::Piece) -> Result<(), RestoreError>;

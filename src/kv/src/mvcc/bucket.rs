@@ -18,9 +18,6 @@ pub(crate) const HISTORIES_PER_BLOCK: usize = 64;
 /// select the bucket.
 const PLACE_BITS: u32 = 52;
 
-/// How many bytes can be hashed in about the time that deleting one key takes.
-const HASHED_BYTES_PER_DELETION: usize = 128;
-
 /// The first bytes of a key's hash, also called the key's *name*. The prefix determines the key's place in the tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct HashPrefix(u64);
@@ -65,22 +62,14 @@ pub(crate) struct Reclaimed {
     pub(crate) freed: Size,
 }
 
-/// When the versions of a key are hashed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Hashing {
-    Now,
-    /// In the background, or when a digest needs the hash.
-    Later,
-}
-
 /// A bucket's entry for one key: the key's history, its hash prefix (`name`), and the hash of its versions (`chain`).
 ///
 /// The hashes are cached here to avoid following pointers to the key and the history.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub(crate) struct BucketSlot {
     name: HashPrefix,
-    /// The hash of all the key's versions: see [`History::chain`]. Once this hash is known, each change updates it.
-    chain: OnceLock<Digest>,
+    /// The hash of all the key's versions: see [`History::chain`].
+    chain: Digest,
     /// Whether the key's last version is a tombstone.
     is_deleted: bool,
     pub(crate) history: History,
@@ -88,30 +77,24 @@ pub(crate) struct BucketSlot {
 
 impl BucketSlot {
     /// Creates the entry for a history. `key_hash` is the [hash](HashPrefix::hash) of the history's key.
-    pub(crate) fn new(key_hash: &Digest, history: History, hashing: Hashing) -> Self {
-        let chain = match hashing {
-            Hashing::Now => history.chain(key_hash).into(),
-            Hashing::Later => OnceLock::new(),
-        };
+    pub(crate) fn new(key_hash: &Digest, history: History) -> Self {
+        let chain = history.chain(key_hash);
+        Self::with_chain(key_hash, history, chain)
+    }
+
+    /// Creates the entry for a history whose hash, `chain`, is already known.
+    pub(crate) fn with_chain(key_hash: &Digest, history: History, chain: Digest) -> Self {
         let is_deleted = history.last().value().is_none();
         Self { name: HashPrefix::from_hash(key_hash), chain, is_deleted, history }
     }
 
-    /// Creates the entry for a history whose hash, `chain`, is already known.
-    pub(crate) fn with_chain(history: History, chain: Digest) -> Self {
-        let key_hash = HashPrefix::hash(history.key());
-        Self { chain: chain.into(), ..Self::new(&key_hash, history, Hashing::Later) }
-    }
-
-    /// The hash of all the key's versions, which is computed now if hashing was deferred.
+    /// The hash of all the key's versions.
     pub(crate) fn chain(&self) -> &Digest {
-        self.chain.get_or_init(|| self.history.chain(&HashPrefix::hash(self.history.key())))
+        &self.chain
     }
 
     fn push(&mut self, content: &Content<&[u8]>) {
-        if let Some(chain) = self.chain.get_mut() {
-            *chain = content.link(chain);
-        }
+        self.chain = content.link(&self.chain);
         self.is_deleted = content.value.is_none();
         self.history.push(Version::new(self.history.key().clone(), content));
     }
@@ -128,18 +111,7 @@ impl BucketSlot {
     /// Drops the oldest `count` versions, but never all of them.
     fn drop_oldest(&mut self, count: usize) {
         self.history.drop_oldest(count);
-        if self.chain.take().is_some() {
-            self.chain();
-        }
-    }
-}
-
-/// Ignores whether hashing was deferred.
-impl PartialEq for BucketSlot {
-    fn eq(&self, other: &Self) -> bool {
-        let Self { name, chain: _, is_deleted, history } = self;
-        (name, is_deleted, history) == (&other.name, &other.is_deleted, &other.history)
-            && self.chain() == other.chain()
+        self.chain = self.history.chain(&HashPrefix::hash(self.history.key()));
     }
 }
 
@@ -222,16 +194,6 @@ impl Bucket {
         self.digest.get().is_some()
     }
 
-    /// Hashes the keys whose hashing was deferred. Returns the cost, in units of the time that deleting one key takes.
-    pub(crate) fn hash_deferred(&self) -> usize {
-        let mut cost = 0;
-        for slot in self.slots.iter().filter(|slot| slot.chain.get().is_none()) {
-            slot.chain();
-            cost += 1 + slot.history.weight() / HASHED_BYTES_PER_DELETION;
-        }
-        cost
-    }
-
     /// Prepends `slots`, which were read from a snapshot, to this bucket.
     ///
     /// Their order is not checked here, because a wrong order gives a wrong digest.
@@ -251,14 +213,12 @@ impl Bucket {
 
     /// Appends a version to the history of `key`, creating the history if necessary.
     ///
-    /// `hash` is the hash of `key`. `hashing` applies to a new history. `version` builds the new version from the
-    /// previous one, if any. Returns a `Key` that shares its allocation with the stored key, and the size by which the
-    /// bucket grew.
+    /// `hash` is the hash of `key`. `version` builds the new version from the previous one, if any. Returns a `Key` that
+    /// shares its allocation with the stored key, and the size by which the bucket grew.
     pub(crate) fn push<'a>(
         &mut self,
         hash: &Digest,
         key: &[u8],
-        hashing: Hashing,
         version: impl FnOnce(Option<&Version>) -> Content<&'a [u8]>,
     ) -> (Key, Size) {
         self.digest.take();
@@ -274,7 +234,7 @@ impl Bucket {
                 let history = History::new(Version::new(key.clone(), &version(None)));
                 let added = history.size();
                 self.make_room(1);
-                self.slots.insert(at, BucketSlot::new(hash, history, hashing));
+                self.slots.insert(at, BucketSlot::new(hash, history));
                 (key, added)
             }
         }
@@ -374,7 +334,7 @@ mod tests {
                 hash.0[..8].copy_from_slice(&name.0.to_be_bytes());
                 let first = Moment { revision: 1, sub: 0 };
                 let content = Content { at: first, create: 1, count: 1, value: Some(&[][..]), lease: 0 };
-                bucket.push(&hash, &key, Hashing::Now, |_| content);
+                bucket.push(&hash, &key, |_| content);
                 expected.insert(at, (name, key));
             }
             for (at, (name, key)) in expected.iter().enumerate() {
@@ -392,7 +352,7 @@ mod tests {
             let mut hash = HashPrefix::hash(&key);
             hash.0[0] = 7;
             hash.0[1] &= 0x0f;
-            bucket.push(&hash, &key, Hashing::Now, |_| content);
+            bucket.push(&hash, &key, |_| content);
             assert!(bucket.slots.capacity() <= bucket.slots.len() * 17 / 16, "the bucket wastes memory");
         }
         let searched: usize = bucket.slots.iter().map(|slot| bucket.around(slot.name).len()).sum();

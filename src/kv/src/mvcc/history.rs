@@ -14,7 +14,7 @@ use crate::{Change, KeyValue};
 const VERSIONS_PER_CHUNK: usize = 64;
 
 /// The memory overhead that is counted for each stored value, in bytes.
-const VALUE_MEMORY: u64 = 256;
+pub(crate) const VALUE_MEMORY: u64 = 256;
 
 /// All versions of a key except the newest, stored in chunks.
 ///

@@ -3,16 +3,13 @@
 //! Every node keeps its digest until something below it changes. Clones share all nodes, and a node is copied when it
 //! is written. So a clone costs up to 64 reference counts, and the first write after it copies one path. A node is
 //! *vacant*, and takes no memory, until it is first written.
-//!
-//! A write normally hashes its value at once. A node that starts from a snapshot [defers](Tree::defer_hashing) this
-//! hashing, so that the node serves sooner, and never hashes the versions that its log overwrites and compacts.
 
 use std::ops::Range;
 use std::sync::{Arc, LazyLock, OnceLock};
 
 use consensusctl_core::{Digest, probe};
 
-use super::bucket::{Bucket, BucketSlot, HashPrefix, Hashing, Reclaimed};
+use super::bucket::{Bucket, BucketSlot, HashPrefix, Reclaimed};
 use super::children::{Children, FANOUT};
 use super::history::{History, Size};
 use super::leaf::Deleted;
@@ -157,10 +154,9 @@ impl LazyBucket {
         if bucket.is_hashed() {
             return 0;
         }
-        let chains = bucket.hash_deferred();
         bucket.digest();
         let deletions = self.pending.as_ref().map_or(0, |pending| pending.count());
-        deletions + chains + bucket.slots().len().div_ceil(HASHED_PER_DELETION)
+        deletions + bucket.slots().len().div_ceil(HASHED_PER_DELETION)
     }
 
     fn bucket_mut(&mut self) -> &mut Bucket {
@@ -215,13 +211,11 @@ pub(crate) struct Tree {
     size: Size,
     /// The numbers of the buckets that may have deleted keys whose tombstones are not written yet.
     unsettled: Vec<usize>,
-    /// The numbers of the buckets that may have keys whose hashing was deferred.
-    unhashed: Range<usize>,
 }
 
 impl Tree {
     pub(crate) fn new() -> Self {
-        Self { groups: Children::default(), size: Size::default(), unsettled: Vec::new(), unhashed: 0..0 }
+        Self { groups: Children::default(), size: Size::default(), unsettled: Vec::new() }
     }
 
     /// Returns the total size of the version histories of all keys in the tree.
@@ -301,8 +295,7 @@ impl Tree {
     ) -> (HashPrefix, Key) {
         let hash = HashPrefix::hash(key);
         let name = HashPrefix::from_hash(&hash);
-        let hashing = if self.unhashed.contains(&name.bucket()) { Hashing::Later } else { Hashing::Now };
-        let (key, added) = self.place_mut(name.bucket()).bucket_mut().push(&hash, key, hashing, version);
+        let (key, added) = self.place_mut(name.bucket()).bucket_mut().push(&hash, key, version);
         self.size += added;
         (name, key)
     }
@@ -338,26 +331,6 @@ impl Tree {
         }
     }
 
-    /// Notes that keys were restored without their hashes. New keys are not hashed either, until
-    /// [`hash_deferred`](Self::hash_deferred) has reached their bucket.
-    pub(crate) fn defer_hashing(&mut self) {
-        self.unhashed = 0..BUCKETS;
-    }
-
-    /// Whether the hashing of some keys may still be deferred.
-    pub(crate) fn has_deferred_hashing(&self) -> bool {
-        !self.unhashed.is_empty()
-    }
-
-    /// Catches up on deferred hashing, for about as long as deleting `work` keys would take.
-    pub(crate) fn hash_deferred(&mut self, mut work: usize) {
-        while work > 0
-            && let Some(number) = self.unhashed.next()
-        {
-            work = work.saturating_sub(self.place(number).map_or(0, LazyBucket::hash));
-        }
-    }
-
     /// Computes some of the digests that are not cached, for about as long as deleting `work` keys would take. Returns
     /// `true` once all are computed.
     pub(crate) fn hash_some(&self, mut work: usize) -> bool {
@@ -380,10 +353,10 @@ impl Tree {
     }
 }
 
-/// Ignores the cached digests, and whether deletions or hashing are still deferred.
+/// Ignores the cached digests, and whether deletions are still deferred.
 impl PartialEq for Tree {
     fn eq(&self, other: &Self) -> bool {
-        let Self { size, groups: _, unsettled: _, unhashed: _ } = self;
+        let Self { size, groups: _, unsettled: _ } = self;
         *size == other.size && self.filled_buckets().eq(other.filled_buckets())
     }
 }

@@ -39,7 +39,7 @@ mod bootstrap;
 mod layout;
 pub(crate) mod portable;
 pub(crate) mod restore;
-mod version_0_2;
+pub mod version_0_2;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -155,11 +155,16 @@ pub(crate) struct Manifest {
 impl Manifest {
     /// The digest of the state that this manifest describes.
     pub(crate) fn digest(&self) -> Digest {
+        self.summary.digest(&self.digest_of_keys())
+    }
+
+    /// The root of the Merkle tree of the keys.
+    fn digest_of_keys(&self) -> Digest {
         let mut buckets = vec![EMPTY; BUCKETS];
         for (number, digest) in &self.buckets {
             buckets[*number as usize] = *digest;
         }
-        self.summary.digest(&digest_from_buckets(&buckets))
+        digest_from_buckets(&buckets)
     }
 }
 
@@ -196,13 +201,15 @@ impl Decode for Manifest {
             sessions: numbered(reader)?,
             leases: numbered(reader)?,
         };
-        let buckets: BTreeMap<u32, _> = numbered(reader)?;
-        match buckets.last_key_value() {
-            Some((&number, _)) if number as usize >= BUCKETS => {
-                Err(invalid("the number of a bucket", number))
-            }
-            _ => Ok(Self { summary, buckets }),
-        }
+        Ok(Self { summary, buckets: bucket_digests(reader)? })
+    }
+}
+
+fn bucket_digests(reader: &mut Reader) -> Result<BTreeMap<u32, Digest>, DecodeError> {
+    let buckets: BTreeMap<u32, _> = numbered(reader)?;
+    match buckets.last_key_value() {
+        Some((&number, _)) if number as usize >= BUCKETS => Err(invalid("the number of a bucket", number)),
+        _ => Ok(buckets),
     }
 }
 

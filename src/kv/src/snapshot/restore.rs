@@ -8,7 +8,7 @@ use super::layout::kind;
 use super::{FORMAT, Manifest};
 use crate::codec::invalid;
 use crate::hash::EMPTY;
-use crate::mvcc::bucket::{BucketSlot, HashPrefix, Hashing, block_digest};
+use crate::mvcc::bucket::{BucketSlot, HashPrefix, block_digest};
 use crate::mvcc::history::History;
 use crate::mvcc::lease::{self, Leases};
 use crate::mvcc::version::{Content, Version};
@@ -28,8 +28,6 @@ pub struct Restore {
     /// The groups of versions received so far for a key whose history is split across several parts, the newest group
     /// first.
     runs: Vec<Vec<Content<Bytes>>>,
-    /// Whether all keys so far were hashed and checked. The keys of a trusted piece are not.
-    is_checked: bool,
 }
 
 /// A part of the snapshot that has yet to arrive, and whose expected digest is already known.
@@ -58,21 +56,24 @@ enum Decoded {
     Parts(u32, Result<Vec<HashedPart>, DecodeError>),
 }
 
-/// A part with its digest. Keys from a trusted piece have no digest.
-type HashedPart = (Part, Option<Digest>);
+/// A part with its digest.
+pub(super) type HashedPart = (Part, Digest);
+
+/// Decodes and hashes the part that has this tag.
+pub(super) type PartDecoder = fn(&ClientTable, u8, &mut Reader) -> Result<HashedPart, DecodeError>;
 
 impl DecodedPiece {
-    fn new(empty: &State<Store>, number: u32, piece: Bytes, hashing: Hashing) -> Self {
+    pub(super) fn new(empty: &State<Store>, number: u32, piece: Bytes, decode_part: PartDecoder) -> Self {
         Self(match number {
             0 => Decoded::Manifest(piece),
-            _ => Decoded::Parts(number, decode_piece(&empty.clients, piece, hashing)),
+            _ => Decoded::Parts(number, decode_piece(&empty.clients, piece, decode_part)),
         })
     }
 }
 
 /// A decoded part of a store snapshot, such as a section of the lease table or a block of keys.
 #[derive(Debug)]
-enum Part {
+pub(super) enum Part {
     Clients(TablePart),
     Sessions(session::SessionSection),
     Leases(lease::LeaseSection),
@@ -85,11 +86,7 @@ impl machine::Restore<Store> for Restore {
     type Piece = DecodedPiece;
 
     fn decode(empty: &State<Store>, number: u32, piece: Bytes) -> DecodedPiece {
-        DecodedPiece::new(empty, number, piece, Hashing::Now)
-    }
-
-    fn decode_trusted(empty: &State<Store>, number: u32, piece: Bytes) -> DecodedPiece {
-        DecodedPiece::new(empty, number, piece, Hashing::Later)
+        DecodedPiece::new(empty, number, piece, decode_part)
     }
 
     fn add_decoded(&mut self, piece: DecodedPiece) -> Result<(), RestoreError> {
@@ -104,36 +101,25 @@ impl machine::Restore<Store> for Restore {
         let parts = parts.map_err(|error| RestoreError::Malformed { piece: number, error })?;
         let mut missing = missing.clone();
         let mut found = Vec::with_capacity(parts.len());
-        let is_checked = parts.iter().all(|(_, digest)| digest.is_some());
         for (part, digest) in parts {
-            let expected =
-                missing.pop().filter(|(_, expected)| digest.is_none_or(|digest| digest == *expected));
+            let expected = missing.pop().filter(|(_, expected)| digest == *expected);
             let fits = expected.filter(|(missing, _)| part.is(*missing));
             let Some((place, _)) = fits else { return Err(RestoreError::WrongPiece { piece: number }) };
             part.add_missing(place, &mut missing);
             found.push((place, part));
         }
         self.missing = Some(missing);
-        self.is_checked &= is_checked;
         for (place, part) in found {
             self.install(place, part);
         }
         Ok(())
     }
 
-    fn finish(mut self) -> Result<State<Store>, RestoreError> {
-        let missing = self.missing.ok_or(RestoreError::NoManifest { piece: 1 })?;
-        if !missing.is_empty() {
-            return Err(RestoreError::Incomplete { parts: missing.len() });
-        }
-        self.state.mvcc.index_restored_tree();
-        if !self.is_checked {
-            self.state.mvcc.tree.defer_hashing();
-            return Ok(self.state);
-        }
-        let found = self.state.digest();
+    fn finish(self) -> Result<State<Store>, RestoreError> {
         let expected = self.digest;
-        if found == expected { Ok(self.state) } else { Err(RestoreError::Inconsistent { found, expected }) }
+        let mut state = self.into_state()?;
+        let found = state.digest();
+        if found == expected { Ok(state) } else { Err(RestoreError::Inconsistent { found, expected }) }
     }
 
     /// Returns the partly restored state, although the trait asks for an empty one.
@@ -147,7 +133,7 @@ impl machine::Restore<Store> for Restore {
 
 impl Restore {
     pub(crate) fn new(empty: State<Store>, index: Index, digest: Digest) -> Self {
-        Self { index, digest, state: empty, missing: None, runs: Vec::new(), is_checked: true }
+        Self { index, digest, state: empty, missing: None, runs: Vec::new() }
     }
 
     fn add_manifest(&mut self, piece: Bytes) -> Result<(), RestoreError> {
@@ -163,9 +149,14 @@ impl Restore {
             let expected_index = self.index;
             return Err(RestoreError::WrongManifest { found, found_index, expected, expected_index });
         }
-        if self.missing.is_some() {
-            return Ok(());
+        if self.missing.is_none() {
+            self.begin(manifest);
         }
+        Ok(())
+    }
+
+    /// Takes over the content of a manifest that was verified, and expects the parts that it lists.
+    pub(super) fn begin(&mut self, manifest: Manifest) {
         self.state.applied = manifest.summary.applied;
         let store = &mut self.state.machine;
         store.applied = manifest.summary.applied;
@@ -193,10 +184,19 @@ impl Restore {
         let mut missing: Vec<_> = requests.chain(sessions).chain(leases).chain(buckets).collect();
         missing.reverse();
         self.missing = Some(missing);
-        Ok(())
     }
 
-    /// Adds a part that was verified, or is trusted.
+    /// The state, if all parts have arrived.
+    pub(super) fn into_state(mut self) -> Result<State<Store>, RestoreError> {
+        let missing = self.missing.ok_or(RestoreError::NoManifest { piece: 1 })?;
+        if !missing.is_empty() {
+            return Err(RestoreError::Incomplete { parts: missing.len() });
+        }
+        self.state.mvcc.index_restored_tree();
+        Ok(self.state)
+    }
+
+    /// Adds a part that was verified.
     fn install(&mut self, place: MissingPart, part: Part) {
         let Store { mvcc, sessions, .. } = &mut self.state.machine;
         match (part, place) {
@@ -212,12 +212,7 @@ impl Restore {
                 let versions = self.runs.drain(..).rev().flatten();
                 let versions = versions.map(|content| Version::new(key.clone(), &content));
                 let history = History::of(versions).expect("runs are not empty");
-                // An unchecked `chain` could hide wrong content from all later digests.
-                let slot = if self.is_checked {
-                    BucketSlot::with_chain(history, chain)
-                } else {
-                    BucketSlot::new(&HashPrefix::hash(&key), history, Hashing::Later)
-                };
+                let slot = BucketSlot::with_chain(&HashPrefix::hash(&key), history, chain);
                 mvcc.tree.restore(bucket as usize, vec![slot]);
             }
             _ => {} // An outline contains only digests.
@@ -268,16 +263,16 @@ impl Part {
     }
 }
 
-/// Decodes a piece and computes the digest of each of its parts. `hashing` applies to the parts that contain keys.
+/// Decodes a piece and computes the digest of each of its parts.
 fn decode_piece(
     clients: &ClientTable,
     piece: Bytes,
-    hashing: Hashing,
+    decode_part: PartDecoder,
 ) -> Result<Vec<HashedPart>, DecodeError> {
     let mut reader = Reader::new(piece);
     let count = reader.u32()?;
     let parts =
-        (0..count).map(|_| decode_part(clients, &mut reader, hashing)).collect::<Result<Vec<_>, _>>()?;
+        (0..count).map(|_| decode_part(clients, reader.u8()?, &mut reader)).collect::<Result<Vec<_>, _>>()?;
     if parts.is_empty() {
         return Err(invalid("the number of parts in a piece", 0_u32));
     }
@@ -285,59 +280,52 @@ fn decode_piece(
     Ok(parts)
 }
 
-fn decode_part(
+pub(super) fn decode_part(
     clients: &ClientTable,
+    tag: u8,
     reader: &mut Reader,
-    hashing: Hashing,
 ) -> Result<HashedPart, DecodeError> {
-    match reader.u8()? {
+    match tag {
         kind::SESSIONS => {
             let (section, digest) = Sessions::decode_section(reader)?;
-            Ok((Part::Sessions(section), Some(digest)))
+            Ok((Part::Sessions(section), digest))
         }
         kind::LEASES => {
             let (section, digest) = Leases::decode_section(reader)?;
-            Ok((Part::Leases(section), Some(digest)))
+            Ok((Part::Leases(section), digest))
         }
         kind::BLOCK => {
             let before = Digest::decode(reader)?;
             let histories = reader.list::<History>()?;
-            let slot = |history: History| BucketSlot::new(&HashPrefix::hash(history.key()), history, hashing);
+            let slot = |history: History| BucketSlot::new(&HashPrefix::hash(history.key()), history);
             let slots: Vec<_> = histories.into_iter().map(slot).collect();
-            let digest =
-                (hashing == Hashing::Now).then(|| block_digest(&before, slots.iter().map(BucketSlot::chain)));
+            let digest = block_digest(&before, slots.iter().map(BucketSlot::chain));
             Ok((Part::Block { before, slots }, digest))
         }
         kind::OUTLINE => {
             let before = Digest::decode(reader)?;
             let chains = reader.list::<Digest>()?;
             let digest = block_digest(&before, chains.iter());
-            Ok((Part::Outline { before, chains }, Some(digest)))
+            Ok((Part::Outline { before, chains }, digest))
         }
         kind::FIRST_RUN => {
             let key = Key::from(&reader.bytes()?[..]);
             let start = HashPrefix::hash(&key);
-            decode_run(Some(key), start, reader, hashing)
+            decode_run(Some(key), start, reader)
         }
         kind::RUN => {
             let before = Digest::decode(reader)?;
-            decode_run(None, before, reader, hashing)
+            decode_run(None, before, reader)
         }
-        other => clients.decode_part(other, reader).map(|(part, digest)| (Part::Clients(part), Some(digest))),
+        other => clients.decode_part(other, reader).map(|(part, digest)| (Part::Clients(part), digest)),
     }
 }
 
-fn decode_run(
-    key: Option<Key>,
-    before: Digest,
-    reader: &mut Reader,
-    hashing: Hashing,
-) -> Result<HashedPart, DecodeError> {
+fn decode_run(key: Option<Key>, before: Digest, reader: &mut Reader) -> Result<HashedPart, DecodeError> {
     let versions = reader.list::<Content<Bytes>>()?;
     if versions.is_empty() {
         return Err(invalid("the number of versions in a part", 0_u32));
     }
-    let hash = || versions.iter().fold(before, |chain, version| version.link(&chain));
-    let chain = (hashing == Hashing::Now).then(hash);
+    let chain = versions.iter().fold(before, |chain, version| version.link(&chain));
     Ok((Part::Run { key, before, versions }, chain))
 }

@@ -61,50 +61,6 @@ fn restore(
     restore.finish()
 }
 
-/// Restores a snapshot as a starting node does.
-fn restore_trusted(fault_model: FaultModel, snapshot: &Arc<dyn Snapshot>, pieces: &[Bytes]) -> Store {
-    let empty = slow(fault_model);
-    let mut restore = crate::Store::restore(empty.clone(), snapshot.index(), snapshot.digest());
-    for (number, piece) in (0..).zip(pieces) {
-        let decoded = crate::snapshot::restore::Restore::decode_trusted(&empty, number, piece.clone());
-        restore.add_decoded(decoded).unwrap();
-    }
-    restore.finish().unwrap()
-}
-
-#[test]
-fn the_keys_of_a_trusted_snapshot_are_hashed_in_steps() {
-    let value = "v".repeat(1000);
-    let keys: Vec<String> = (0..100).map(|number| number.to_string()).collect();
-    let pairs: Vec<(&str, &str)> = keys.iter().map(|key| (key.as_str(), value.as_str())).collect();
-    let snapshot = store_with(&pairs).snapshot();
-    let mut restored = restore_trusted(FaultModel::Crash, &snapshot, &pieces(&snapshot));
-    restored.config.background_step = 100;
-    let mut steps = 0;
-    while restored.has_background_work() {
-        restored.do_background_work();
-        steps += 1;
-    }
-    assert!((9..=11).contains(&steps), "a key costs a tenth of a step, but there were {steps} steps");
-    let mut buckets = restored.mvcc.tree.filled_buckets();
-    assert!(buckets.all(|(_, bucket)| bucket.hash_deferred() == 0));
-}
-
-#[test]
-fn a_wrong_value_in_a_trusted_snapshot_shows_in_the_digest() {
-    // With the smaller pieces, the snapshot contains the hash of the key's history.
-    for piece_bytes in [1, PIECE_BYTES] {
-        let snapshot = crate::Store::snapshot(&mut store_with(&[("colour", "green")]), piece_bytes);
-        let mut pieces = pieces(&snapshot);
-        let mut last = pieces.pop().unwrap().to_vec();
-        let position = last.windows(5).position(|bytes| bytes == b"green").unwrap();
-        last[position..position + 5].copy_from_slice(b"black");
-        pieces.push(last.into());
-        let mut restored = restore_trusted(FaultModel::Crash, &snapshot, &pieces);
-        assert_eq!(restored.digest(), store_with(&[("colour", "black")]).digest());
-    }
-}
-
 fn fault_models() -> impl Strategy<Value = FaultModel> {
     prop_oneof![Just(FaultModel::Crash), Just(FaultModel::Byzantine)]
 }
@@ -131,24 +87,6 @@ proptest! {
             prop_assert_eq!(restored.execute(op), store.execute(op));
             prop_assert_eq!(restored.digest(), store.digest());
         }
-    }
-
-    #[test]
-    fn nobody_can_tell_when_the_keys_of_a_trusted_snapshot_are_hashed(
-        before in generate::ops(40),
-        after in proptest::collection::vec((generate::op(), 0..3_usize), 0..30),
-        fault_model in fault_models(),
-        piece_bytes in piece_sizes(),
-    ) {
-        let mut store = populated_store(fault_model, &before);
-        let snapshot = crate::Store::snapshot(&mut store, piece_bytes);
-        let mut restored = restore_trusted(fault_model, &snapshot, &pieces(&snapshot));
-        restored.config.background_step = 1;
-        for (op, steps) in &after {
-            prop_assert_eq!(restored.execute(op), store.execute(op));
-            (0..*steps).for_each(|_| restored.do_background_work());
-        }
-        prop_assert_eq!(restored.digest(), store.digest());
     }
 
     #[test]

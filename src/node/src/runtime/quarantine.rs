@@ -110,6 +110,7 @@ pub fn storage_fault(error: &WalError) -> Option<StorageFault> {
         WalError::NewerFormat { path, found, known } | WalError::OlderFormat { path, found, known } => {
             fault(OtherFormat, path, &format!("it has format {found}, but this version reads format {known}"))
         }
+        WalError::OtherState { path } => fault(OtherFormat, path, "it holds the state of another program"),
         WalError::OtherOwner { path, what, found, expected } => {
             fault(Foreign, path, &format!("it belongs to {what} {found}, not {expected}"))
         }

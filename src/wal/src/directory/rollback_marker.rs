@@ -8,15 +8,19 @@ use std::path::Path;
 use consensusctl_core::{DataId, Lsn};
 
 use super::DataDir;
+use super::peer_markers::PeerMarkers;
 use super::small_file::{ChecksummedFile, replace_checksummed};
+use crate::defect::Defect;
 use crate::disk::Disk;
 use crate::error::WalError;
 use crate::identity::Identity;
+use crate::log::segment::FORMAT;
 
 /// A record of how far a node's log was durable at some time.
 ///
-/// A data directory that is behind its marker has been rolled back, for example by restoring an older copy.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// A data directory that is behind its marker has been rolled back, for example by restoring an older copy. A later
+/// marker of a node compares as greater.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RollbackMarker {
     /// The id of the node's data directory.
     pub data_id: DataId,
@@ -33,9 +37,24 @@ impl RollbackMarker {
         Self { data_id, incarnation: u64::MAX, last_lsn: Lsn::ZERO }
     }
 
+    /// How far a node's log is known to have come: by its marker `outside` the data directory, and by the file `peers`
+    /// inside.
+    pub fn furthest(outside: Option<Self>, inside: &PeerMarkers) -> Option<Self> {
+        outside.max(inside.reached).max(inside.old_copy.map(Self::beyond))
+    }
+
+    /// The position of a directory whose node has not started again, from its file `boots` and its last record.
+    pub(crate) fn of_stopped((boots, data_id): (u64, DataId), last_lsn: Lsn) -> Self {
+        Self { data_id, incarnation: data_id.first_incarnation().saturating_add(boots), last_lsn }
+    }
+
     /// Reads the marker of `owner`; `None` if there is none yet.
     pub fn read(disk: &dyn Disk, path: &Path, owner: &Identity) -> Result<Option<Self>, WalError> {
         Self::read_file(disk, path, owner).map_err(|error| match error {
+            // The checksum fits, so the file is as it was written.
+            WalError::Damaged { path, defect: Defect::NoOwner } => {
+                WalError::OlderFormat { path, found: FORMAT - 1, known: FORMAT }
+            }
             WalError::Damaged { path, defect } => WalError::DamagedMarker { path, defect },
             other => other,
         })
@@ -47,11 +66,20 @@ impl RollbackMarker {
         if found != *owner {
             return Err(WalError::ForeignMarker { path: path.to_owned(), owner: found });
         }
-        Ok(Some(Self {
+        Self::parse(&file).map(Some)
+    }
+
+    /// Reads a marker that need not name its owner, as in an older format.
+    pub fn read_any(disk: &dyn Disk, path: &Path) -> Result<Option<Self>, WalError> {
+        ChecksummedFile::read(disk, path)?.as_ref().map(Self::parse).transpose()
+    }
+
+    fn parse(file: &ChecksummedFile<'_>) -> Result<Self, WalError> {
+        Ok(Self {
             data_id: DataId(file.get("directory")?),
             incarnation: file.get("incarnation")?,
             last_lsn: Lsn(file.get("record")?),
-        }))
+        })
     }
 
     /// Durably replaces the marker at `path`.
@@ -134,6 +162,13 @@ impl IncarnationStart {
     /// Whether this is the node's first start with this data directory.
     pub fn is_first(&self) -> bool {
         self.found.incarnation == self.found.data_id.first_incarnation()
+    }
+
+    /// Whether the node has lost records that were durable according to `known`, and so must not vote.
+    ///
+    /// A directory that was just created has lost nothing: an operator has started over.
+    pub fn is_behind(&self, known: &RollbackMarker) -> bool {
+        !self.is_first() && self.lacks(known)
     }
 
     /// Whether the data directory, as the node found it at startup, lacks data that the marker `other` records.

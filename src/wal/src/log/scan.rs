@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use consensusctl_core::Lsn;
 
 use super::segment::{
-    Batch, HEADER_BYTES, Parsed, Salt, SegmentHeader, parse_batch, segment_id, segment_path,
+    Batch, Format, HEADER_BYTES, Parsed, Salt, SegmentHeader, parse_batch, segment_id, segment_path,
 };
 use crate::defect::Defect;
 use crate::disk::Disk;
@@ -37,7 +37,12 @@ pub(crate) struct SegmentScan {
 impl SegmentScan {
     /// Finds every batch in a whole segment.
     pub(crate) fn of(path: &Path, buf: &[u8]) -> Result<Self, WalError> {
-        let header = SegmentHeader::decode(path, buf)?;
+        Self::in_format(path, buf, Format::CURRENT)
+    }
+
+    /// Finds every batch in a whole segment, which must have this format.
+    pub(crate) fn in_format(path: &Path, buf: &[u8], format: Format) -> Result<Self, WalError> {
+        let header = SegmentHeader::decode(path, buf, format)?;
         if buf.len() as u64 != header.bytes {
             // The file had its full length before its first batch was durable, so a shorter file has lost data.
             let defect = Defect::SegmentLength { found: buf.len() as u64, expected: header.bytes };

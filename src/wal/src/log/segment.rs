@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use consensusctl_core::{Lsn, NodeId};
+use consensusctl_core::{Decode as _, DecodeError, Lsn, NodeId, Reader, SnapshotMeta};
 
 use crate::defect::Defect;
 use crate::disk::{Disk, OpenMode};
@@ -22,15 +22,34 @@ pub(crate) const RECORD_HEADER_BYTES: u64 = 4;
 /// existing log would produce a different state.
 pub const FORMAT: u32 = 8;
 
+/// What a reader must know about a version of the on-disk format whose files are framed like those of [`FORMAT`].
+#[derive(Clone, Copy, Debug)]
+pub struct Format {
+    /// The version that the files must have.
+    pub number: u32,
+    /// Decodes the metadata in the header of a snapshot.
+    pub decode_meta: fn(&mut Reader) -> Result<SnapshotMeta, DecodeError>,
+}
+
+impl Format {
+    /// The format that this program writes.
+    pub(crate) const CURRENT: Self = Self { number: FORMAT, decode_meta: SnapshotMeta::decode };
+
+    /// Checks that `found`, the format version of the file at `path`, is this version.
+    pub(crate) fn check(self, path: &Path, found: u32) -> Result<(), WalError> {
+        let path = path.to_owned();
+        let known = self.number;
+        match found.cmp(&known) {
+            Ordering::Less => Err(WalError::OlderFormat { path, found, known }),
+            Ordering::Equal => Ok(()),
+            Ordering::Greater => Err(WalError::NewerFormat { path, found, known }),
+        }
+    }
+}
+
 /// Checks that `found`, the format version of the file at `path`, is the version that this program uses.
 pub(crate) fn check_format(path: &Path, found: u32) -> Result<(), WalError> {
-    let path = path.to_owned();
-    let known = FORMAT;
-    match found.cmp(&FORMAT) {
-        Ordering::Less => Err(WalError::OlderFormat { path, found, known }),
-        Ordering::Equal => Ok(()),
-        Ordering::Greater => Err(WalError::NewerFormat { path, found, known }),
-    }
+    Format::CURRENT.check(path, found)
 }
 
 const SEGMENT_MAGIC: &[u8; 8] = b"CCTL-WAL";
@@ -95,11 +114,11 @@ impl SegmentHeader {
         let file = disk.open(path, OpenMode::Read).map_err(cannot("open", path))?;
         let mut buf = [0; HEADER_BYTES as usize];
         let read = file.read_at(0, &mut buf).map_err(cannot("read", path))?;
-        Self::decode(path, &buf[..read])
+        Self::decode(path, &buf[..read], Format::CURRENT)
     }
 
     /// Parses the header at the start of `buf`, which was read from `path`.
-    pub(crate) fn decode(path: &Path, buf: &[u8]) -> Result<Self, WalError> {
+    pub(crate) fn decode(path: &Path, buf: &[u8], format: Format) -> Result<Self, WalError> {
         let damaged = |defect| WalError::Damaged { path: path.to_owned(), defect };
         let Some(header) = buf.get(..HEADER_BYTES as usize) else {
             return Err(damaged(Defect::SegmentHeaderTruncated));
@@ -111,7 +130,7 @@ impl SegmentHeader {
         if crc32c(&[&header[..12], &[0; 4], &header[16..]]) != u32_at(header, 12) {
             return Err(damaged(Defect::SegmentHeaderChecksum));
         }
-        check_format(path, found)?;
+        format.check(path, found)?;
         let name = &header[56..56 + PROTOCOL_BYTES];
         let name = &name[..name.iter().position(|&byte| byte == 0).unwrap_or(PROTOCOL_BYTES)];
         let identity = Identity {

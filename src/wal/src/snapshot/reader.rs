@@ -14,7 +14,7 @@ use crate::defect::Defect;
 use crate::disk::{Disk, DiskFile, OpenMode};
 use crate::error::{WalError, cannot};
 use crate::identity::Identity;
-use crate::log::segment::{check_format, crc32c};
+use crate::log::segment::{Format, crc32c};
 
 /// A snapshot is read with one thread for every `BYTES_PER_THREAD` bytes, up to the number of cores.
 const BYTES_PER_THREAD: u64 = 4 << 20;
@@ -35,18 +35,18 @@ pub struct SnapshotReader {
 impl SnapshotReader {
     /// Opens a snapshot of `identity` and checks its header and footer.
     pub fn open(disk: &dyn Disk, path: &Path, identity: &Identity) -> Result<Self, WalError> {
-        let reader = Self::open_any(disk, path)?;
+        let reader = Self::open_any(disk, path, Format::CURRENT)?;
         identity.check(path, &reader.identity)?;
         Ok(reader)
     }
 
     /// Opens a snapshot of any owner and checks its header and footer.
-    pub(crate) fn open_any(disk: &dyn Disk, path: &Path) -> Result<Self, WalError> {
+    pub(crate) fn open_any(disk: &dyn Disk, path: &Path, format: Format) -> Result<Self, WalError> {
         let file = disk.open(path, OpenMode::Read).map_err(cannot("open", path))?;
         let frame = Frame { path, file: &*file, bytes: file.len().map_err(cannot("read", path))? };
-        let (body, body_crc) = frame.body()?;
-        let (identity, meta) =
-            decode_body(body).map_err(|error| frame.damaged(Defect::SnapshotHeaderMalformed(error)))?;
+        let (body, body_crc) = frame.body(format)?;
+        let (identity, meta) = decode_body(body, format)
+            .map_err(|error| frame.damaged(Defect::SnapshotHeaderMalformed(error)))?;
         let name = path.file_name().map(|name| name.to_string_lossy()).unwrap_or_default();
         if snapshot_index(&name) != Some(meta.index) {
             return Err(frame.damaged(Defect::SnapshotMisnamed { index: meta.index }));
@@ -61,8 +61,8 @@ impl SnapshotReader {
     pub(crate) fn owner_of(disk: &dyn Disk, path: &Path) -> Option<Identity> {
         let file = disk.open(path, OpenMode::Read).ok()?;
         let frame = Frame { path, file: &*file, bytes: file.len().ok()? };
-        let (body, _) = frame.body().ok()?;
-        decode_body(body).ok().map(|(owner, _)| owner)
+        let (body, _) = frame.body(Format::CURRENT).ok()?;
+        decode_body(body, Format::CURRENT).ok().map(|(owner, _)| owner)
     }
 
     /// The size of the snapshot's file, in bytes.
@@ -88,6 +88,11 @@ impl SnapshotReader {
         };
         let read = |number| self.piece(number).map(|piece| decode(number, piece));
         map_in_order(self.meta.pieces, threads, read, |piece| take(piece?))
+    }
+
+    /// The error for a piece that passes its checksum, but differs from what the snapshot's digests describe.
+    pub fn contradicts_digests(&self, number: u32) -> WalError {
+        WalError::Damaged { path: self.path.clone(), defect: Defect::SnapshotPieceDigest { number } }
     }
 
     /// The snapshot's owner.
@@ -142,7 +147,7 @@ impl Frame<'_> {
 
     /// Reads and verifies the header of the snapshot file. Returns the header's variable-length body and that body's
     /// checksum.
-    fn body(&self) -> Result<(Bytes, u32), WalError> {
+    fn body(&self, format: Format) -> Result<(Bytes, u32), WalError> {
         let mut fixed = Bytes::from(self.read(0, FIXED_BYTES)?);
         if &fixed.split_to(8)[..] != MAGIC {
             return Err(self.damaged(Defect::NotASnapshot));
@@ -150,7 +155,7 @@ impl Frame<'_> {
         let found = fixed.get_u32_le();
         let crc = fixed.get_u32_le();
         let length = fixed.get_u32_le();
-        check_format(self.path, found)?;
+        format.check(self.path, found)?;
         let body = self.read(FIXED_BYTES, length.into())?;
         if crc32c(&[&body]) != crc {
             return Err(self.damaged(Defect::SnapshotHeaderChecksum));
@@ -181,12 +186,12 @@ impl Frame<'_> {
     }
 }
 
-fn decode_body(body: Bytes) -> Result<(Identity, SnapshotMeta), DecodeError> {
+fn decode_body(body: Bytes, format: Format) -> Result<(Identity, SnapshotMeta), DecodeError> {
     let mut reader = Reader::new(body);
     let cluster_id = reader.u64()?;
     let node = NodeId::decode(&mut reader)?;
     let protocol = String::from_utf8_lossy(&reader.bytes()?).into_owned();
-    let meta = SnapshotMeta::decode(&mut reader)?;
+    let meta = (format.decode_meta)(&mut reader)?;
     reader.finish()?;
     Ok((Identity { cluster_id, node, protocol }, meta))
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use crate::directory::small_file::ChecksummedFile;
-use crate::directory::{LOG, SMALL_FILES, SNAPSHOTS, read_identity};
+use crate::directory::{IDENTITY, LOG, SMALL_FILES, SNAPSHOTS, read_identity};
 use crate::disk::Disk;
 use crate::error::WalError;
 use crate::identity::Identity;
@@ -37,6 +37,14 @@ pub fn file_owners(disk: &dyn Disk, dir: &Path) -> BTreeMap<PathBuf, Identity> {
 /// read.
 pub fn small_file_owner(disk: &dyn Disk, path: &Path) -> Option<Identity> {
     ChecksummedFile::read(disk, path).ok()??.owner().ok()
+}
+
+/// The owner of a data directory that has an older format; `None` for any other directory.
+pub fn older_owner(disk: &dyn Disk, dir: &Path) -> Option<Identity> {
+    match read_identity(disk, dir) {
+        Err(WalError::OlderFormat { .. }) => small_file_owner(disk, &dir.join(IDENTITY)),
+        _ => None,
+    }
 }
 
 /// Returns the node that the majority of a directory's files name as their owner. Without a majority, falls back to

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use consensusctl_core::{DataId, Lsn};
 
-use super::owners::directory_owner;
+use super::owners::{directory_owner, older_owner};
 use crate::directory::rollback_marker::RollbackMarker;
 use crate::directory::{
     LOCK, LOG, SNAPSHOTS, check_files, inventory, lock, read_boots, read_identity, write_boots,
@@ -18,7 +18,7 @@ use crate::disk::{Disk, OpenMode, read_file, write_file};
 use crate::error::{WalError, cannot};
 use crate::identity::Identity;
 use crate::log::scan::{LogEnd, SegmentScan, follow, segment_ids};
-use crate::log::segment::{records_of, segment_path};
+use crate::log::segment::{FORMAT, Format, records_of, segment_path};
 use crate::snapshot::{SnapshotReader, snapshot_indices, snapshot_path};
 
 /// The contents that can still be read from a possibly damaged data directory.
@@ -68,10 +68,15 @@ pub struct Cut {
 /// # Errors
 /// [`WalError::InUse`] if a running node has replaced files in the meantime, or was caught between two writes.
 pub fn read_as_far_as_possible(disk: &dyn Disk, dir: &Path) -> Result<Readable, WalError> {
+    read_in_format(disk, dir, Format::CURRENT)
+}
+
+/// Like [`read_as_far_as_possible`], for a directory that has this format.
+pub fn read_in_format(disk: &dyn Disk, dir: &Path, format: Format) -> Result<Readable, WalError> {
     // Taking the lock would create its file.
     let has_lock = disk.exists(&dir.join(LOCK)).map_err(cannot("access", dir))?;
     match has_lock.then(|| lock(disk, dir)).transpose() {
-        Ok(_lock) => return read(disk, dir),
+        Ok(_lock) => return read(disk, dir, format),
         Err(WalError::InUse { .. }) => {}
         Err(error) => return Err(error),
     }
@@ -80,39 +85,51 @@ pub fn read_as_far_as_possible(disk: &dyn Disk, dir: &Path) -> Result<Readable, 
         Ok::<_, WalError>((snapshot_indices(disk, &dir.join(SNAPSHOTS))?, segment_ids(disk, &dir.join(LOG))?))
     };
     let before = files()?;
-    let found = read(disk, dir);
+    let found = read(disk, dir, format);
     if files()? != before || found.as_ref().is_ok_and(|found| found.damage.is_some()) {
         return Err(WalError::InUse { dir: dir.to_owned() });
     }
     Ok(Readable { reached: None, ..found? })
 }
 
-fn read(disk: &dyn Disk, dir: &Path) -> Result<Readable, WalError> {
+fn read(disk: &dyn Disk, dir: &Path, format: Format) -> Result<Readable, WalError> {
     let no_data = || WalError::Missing { dir: dir.to_owned() };
-    let identity = directory_owner(disk, dir)?.ok_or_else(no_data)?;
+    let older = older_owner(disk, dir).filter(|_| format.number < FORMAT);
+    let is_older = older.is_some();
+    let identity = match older {
+        Some(owner) => owner,
+        None => directory_owner(disk, dir)?.ok_or_else(no_data)?,
+    };
     let snapshots = dir.join(SNAPSHOTS);
     let newest = snapshot_indices(disk, &snapshots)?.last().copied();
-    let open = |index| SnapshotReader::open(disk, &snapshot_path(&snapshots, index), &identity);
+    let open = |index| {
+        let path = snapshot_path(&snapshots, index);
+        let reader = SnapshotReader::open_any(disk, &path, format)?;
+        identity.check(&path, reader.identity()).map(|()| reader)
+    };
     let snapshot = newest.map(open).transpose()?;
-    let (records, damage) = read_log(disk, &dir.join(LOG), &identity)?;
-    let has_identity_file = matches!(read_identity(disk, dir), Ok(Some(_)));
+    let (records, damage) = read_log(disk, &dir.join(LOG), &identity, format)?;
+    let has_identity_file = is_older || matches!(read_identity(disk, dir), Ok(Some(_)));
     if !has_identity_file && records.is_empty() {
         return Err(no_data()); // The creation of the directory was interrupted.
     }
     let last_lsn = records.last().map_or(Lsn::ZERO, |(lsn, _)| *lsn);
-    let marker = |(boots, data_id): (u64, DataId)| RollbackMarker {
-        data_id,
-        incarnation: data_id.first_incarnation().saturating_add(boots),
-        last_lsn,
-    };
-    let is_complete = has_identity_file && check_files(disk, dir, &identity).is_ok();
+    let marker = |boots| RollbackMarker::of_stopped(boots, last_lsn);
+    // In an older format, a metadata file need not name its owner.
+    let files = if is_older { inventory::check(disk, dir) } else { check_files(disk, dir, &identity) };
+    let is_complete = has_identity_file && files.is_ok();
     let reached = read_boots(disk, dir).ok().filter(|_| is_complete).map(marker);
     Ok(Readable { identity, reached, snapshot, records, damage })
 }
 
 type Records = Vec<(Lsn, Bytes)>;
 
-fn read_log(disk: &dyn Disk, dir: &Path, owner: &Identity) -> Result<(Records, Option<Damage>), WalError> {
+fn read_log(
+    disk: &dyn Disk,
+    dir: &Path,
+    owner: &Identity,
+    format: Format,
+) -> Result<(Records, Option<Damage>), WalError> {
     let mut scans = Vec::new();
     let mut records = Vec::new();
     let mut unreadable = None;
@@ -120,7 +137,7 @@ fn read_log(disk: &dyn Disk, dir: &Path, owner: &Identity) -> Result<(Records, O
     for id in &ids {
         let path = segment_path(dir, *id);
         let buf = Bytes::from(read_file(disk, &path)?);
-        match SegmentScan::of(&path, &buf) {
+        match SegmentScan::in_format(&path, &buf, format) {
             Ok(scan) => {
                 owner.check(&path, &scan.header.identity)?;
                 records.extend(scan.batches.iter().flat_map(|batch| records_of(&buf, batch)));

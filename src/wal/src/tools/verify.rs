@@ -2,17 +2,23 @@
 
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
+use consensusctl_core::Lsn;
 use serde::Serialize;
 
 use super::inspect::log_dir;
 use super::owners::directory_owner;
+use super::restoring::is_partly_restored;
+use crate::defect::Defect;
+use crate::directory::peer_markers::PeerMarkers;
+use crate::directory::rollback_marker::{IncarnationStart, RollbackMarker};
 use crate::directory::{IDENTITY, SNAPSHOTS, check_files, read_boots, read_identity};
 use crate::disk::{Disk, read_file};
 use crate::error::{WalError, cannot};
 use crate::identity::Identity;
 use crate::log::recovery::{TornTail, torn_tail};
 use crate::log::scan::{SegmentScan, find_end, segment_ids};
-use crate::log::segment::segment_path;
+use crate::log::segment::{Format, records_of, segment_path};
 use crate::snapshot::{SnapshotReader, snapshot_indices, snapshot_path};
 
 /// The contents of a data directory, and any problems found. The directory is sound if `problems` is empty.
@@ -64,27 +70,49 @@ pub struct SnapshotReport {
     pub digest: String,
 }
 
-/// Reads and checks everything in a data directory. Returns an error only if the directory cannot be read at all;
+/// Reads and checks all files of a data directory, without interpreting records or pieces.
+///
+/// Returns an error only if the directory cannot be read at all;
 /// damage is in the report. No lock is taken: if the node is running, files may change meanwhile, and a write in
 /// progress may look torn.
 pub fn verify(disk: &dyn Disk, dir: &Path) -> Result<DirectoryReport, WalError> {
-    verify_as(disk, dir, None)
+    verify_files(disk, dir, None, None, &mut |_, _| {})
 }
 
-/// Checks a data directory like [`verify`]. If `owner` is given, the directory must belong to that node.
-pub fn verify_as(disk: &dyn Disk, dir: &Path, owner: Option<&Identity>) -> Result<DirectoryReport, WalError> {
+/// Checks a data directory like [`verify`], and passes each readable record to `visit`.
+///
+/// If `owner` is given, the directory must belong to that node. `marker` is the node's rollback marker, which need not
+/// exist.
+pub fn verify_files(
+    disk: &dyn Disk,
+    dir: &Path,
+    owner: Option<&Identity>,
+    marker: Option<&Path>,
+    visit: &mut dyn FnMut(Lsn, Bytes),
+) -> Result<DirectoryReport, WalError> {
     disk.list(dir).map_err(cannot("list", dir))?;
     let identity = owner.cloned().or_else(|| directory_owner(disk, dir).ok().flatten());
     let mut report = DirectoryReport { dir: dir.to_owned(), identity, ..DirectoryReport::default() };
-    for check in [check_directory, check_log, check_snapshots] {
-        if let Err(error) = check(disk, dir, &mut report) {
-            report.problems.push(error);
-        }
-    }
+    // The markers are read first, because those of a running node would overtake the log that was read.
+    let outside = match marker.zip(report.identity.as_ref()) {
+        Some((path, owner)) => RollbackMarker::read(disk, path, owner),
+        None => Ok(None),
+    };
+    let inside = PeerMarkers::read(disk, dir).unwrap_or_default();
+    let known = RollbackMarker::furthest(outside.clone().unwrap_or_default(), &inside);
+    let directory = check_directory(disk, dir, &mut report);
+    let log = check_log(disk, dir, &mut report, visit);
+    report.problems.extend(directory.err().into_iter().chain(log.err()));
+    let snapshots = check_snapshots(disk, dir, &mut report);
+    let progress = check_progress(disk, dir, &report, known);
+    report.problems.extend([snapshots.err(), progress.err(), outside.err()].into_iter().flatten());
     Ok(report)
 }
 
 fn check_directory(disk: &dyn Disk, dir: &Path, report: &mut DirectoryReport) -> Result<(), WalError> {
+    if is_partly_restored(disk, dir)? {
+        return Err(WalError::Damaged { path: dir.to_owned(), defect: Defect::PartlyRestored });
+    }
     let found =
         read_identity(disk, dir)?.ok_or_else(|| WalError::FileMissing { path: dir.join(IDENTITY) })?;
     let (boots, _) = read_boots(disk, dir)?;
@@ -92,25 +120,51 @@ fn check_directory(disk: &dyn Disk, dir: &Path, report: &mut DirectoryReport) ->
     check_files(disk, dir, report.identity.as_ref().unwrap_or(&found))
 }
 
-fn check_log(disk: &dyn Disk, dir: &Path, report: &mut DirectoryReport) -> Result<(), WalError> {
+fn check_log(
+    disk: &dyn Disk,
+    dir: &Path,
+    report: &mut DirectoryReport,
+    visit: &mut dyn FnMut(Lsn, Bytes),
+) -> Result<(), WalError> {
     let dir = log_dir(disk, dir)?;
     let mut scans = Vec::new();
     for id in segment_ids(disk, &dir)? {
         let path = segment_path(&dir, id);
         report.segments += 1;
-        let scan = SegmentScan::of(&path, &read_file(disk, &path)?)?;
+        let content = Bytes::from(read_file(disk, &path)?);
+        let scan = SegmentScan::of(&path, &content)?;
         if let Some(identity) = &report.identity {
             identity.check(&path, &scan.header.identity)?;
         }
         report.batches += scan.batches.len() as u64;
-        report.records += scan.batches.iter().map(|batch| u64::from(batch.count)).sum::<u64>();
-        let first = scan.batches.first().map(|batch| batch.first.0);
-        report.first_lsn = report.first_lsn.or(first);
+        for (lsn, record) in scan.batches.iter().flat_map(|batch| records_of(&content, batch)) {
+            report.records += 1;
+            report.first_lsn.get_or_insert(lsn.0);
+            visit(lsn, record);
+        }
         scans.push(scan);
     }
     let end = find_end(&dir, &scans)?;
     report.next_lsn = Some(end.next_lsn.0);
     report.torn = torn_tail(&scans, &end);
+    Ok(())
+}
+
+/// Fails if a log that is intact in itself ends before the `known` position.
+fn check_progress(
+    disk: &dyn Disk,
+    dir: &Path,
+    report: &DirectoryReport,
+    known: Option<RollbackMarker>,
+) -> Result<(), WalError> {
+    let (Some(known), Some(next_lsn), Ok(boots)) = (known, report.next_lsn, read_boots(disk, dir)) else {
+        return Ok(());
+    };
+    let found = RollbackMarker::of_stopped(boots, Lsn(next_lsn).prev());
+    let start = IncarnationStart { found, ..IncarnationStart::default() };
+    if start.is_behind(&known) {
+        return Err(WalError::Damaged { path: dir.to_owned(), defect: Defect::RecordsLost });
+    }
     Ok(())
 }
 
@@ -130,7 +184,7 @@ fn check_snapshot(
     path: &Path,
     identity: Option<&Identity>,
 ) -> Result<SnapshotReport, WalError> {
-    let reader = SnapshotReader::open_any(disk, path)?;
+    let reader = SnapshotReader::open_any(disk, path, Format::CURRENT)?;
     if let Some(identity) = identity {
         identity.check(path, reader.identity())?;
     }

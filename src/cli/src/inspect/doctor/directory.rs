@@ -9,9 +9,9 @@ use consensusctl_cluster::status::Finding;
 use consensusctl_node::{Clock, free_bytes, storage_fault};
 use consensusctl_server::registry;
 use consensusctl_telemetry::{DiskReport, Latency, Measurements, NodeStatus, ProblemKind};
-use consensusctl_wal::{DirectoryReport, RealDisk, bytes_on_disk, holds_data, in_use, verify};
+use consensusctl_wal::{DirectoryReport, RealDisk, bytes_on_disk, holds_data, in_use};
 
-use super::diagnosis::{Diagnosis, for_data_file};
+use super::diagnosis::{Diagnosis, for_data_file, for_marker};
 use super::remedy::{Particulars, Remedy};
 use super::site::Site;
 use crate::{CliError, CliResult};
@@ -26,7 +26,7 @@ pub(super) fn examine(dir: &Path, file: Option<&Path>) -> CliResult<(Vec<Diagnos
         return Err(CliError::failed(format!("{} is in use by a running node", dir.display()))
             .hint("leave out --data-dir to examine its cluster"));
     }
-    let report = verify(&RealDisk, dir)?;
+    let report = registry::verify_data_dir(dir, None)?;
     let identity = report.identity.as_ref();
     let entry =
         identity.and_then(|it| registry::find(&it.protocol)).unwrap_or_else(registry::default_protocol);
@@ -37,16 +37,20 @@ pub(super) fn examine(dir: &Path, file: Option<&Path>) -> CliResult<(Vec<Diagnos
     let path = dir.display().to_string();
     let particulars = Particulars { node, path: Some(&path), protocol: entry.name, ..Particulars::default() };
     let mut found = Vec::new();
-    let mut add =
-        |finding: Finding, remedy| found.push(Diagnosis::new(&finding, remedy, &site, &particulars));
     for fault in report.problems.iter().filter_map(storage_fault) {
+        let file = fault.file.clone();
         let remedy = match for_data_file(&fault) {
+            // Only the rollback marker is outside the directory.
+            _ if !Path::new(&file).starts_with(dir) => for_marker(&fault),
             // Nothing is known about the other nodes.
             Remedy::Recover => Remedy::RecoverIfQuorum,
             other => other,
         };
-        add(Finding::UnusableFile { node, file: fault }, remedy);
+        let particulars = Particulars { node, path: Some(&file), ..Particulars::default() };
+        found.push(Diagnosis::new(&Finding::UnusableFile { node, file: fault }, remedy, &site, &particulars));
     }
+    let mut add =
+        |finding: Finding, remedy| found.push(Diagnosis::new(&finding, remedy, &site, &particulars));
     if let Some(owner) = identity.filter(|it| file.is_some() && it.cluster_id != config.cluster_id) {
         add(Finding::ForeignData { node: owner.node }, Remedy::UseOwnConfiguration);
     }

@@ -67,7 +67,7 @@ pub(crate) async fn run(context: &mut CliContext<'_>, args: DoctorArgs) -> CliRe
         let (found, report) = directory::examine(dir, context.select.config.as_deref())?;
         page.line(Span::plain(super::wal::describe(&report).lines().next().unwrap_or_default()));
         (None, found, json!(report))
-    } else if let Some(found) = damage_of_stopped_cluster(context) {
+    } else if let Some(found) = damage_of_stopped_cluster(context)? {
         page.line(Span::plain("the cluster is down"));
         (None, found, json!({}))
     } else if let Some(host) = OwnHost::find(context)? {
@@ -131,9 +131,9 @@ fn without_activity(mut status: ClusterStatus) -> serde_json::Value {
 /// Examines the files of the selected cluster while it is stopped, and returns the damage found.
 ///
 /// Returns `None` if there is no damage, if the cluster is running, or if it was not started by `cluster up`.
-fn damage_of_stopped_cluster(context: &mut CliContext<'_>) -> Option<Vec<Diagnosis>> {
-    let dir = context.dir().ok()?;
-    Some(storage::examine_stopped_cluster(&dir)).filter(|found| !found.is_empty())
+fn damage_of_stopped_cluster(context: &mut CliContext<'_>) -> CliResult<Option<Vec<Diagnosis>>> {
+    let Ok(dir) = context.dir() else { return Ok(None) };
+    Ok(Some(storage::examine_stopped_cluster(&dir)?).filter(|found| !found.is_empty()))
 }
 
 fn own_certificate(access: &Access) -> Option<Finding> {

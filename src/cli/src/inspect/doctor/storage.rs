@@ -1,16 +1,20 @@
 //! The files of supervised nodes that do not run.
 
+use std::path::Path;
+
 use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::status::{Finding, FindingKind};
 use consensusctl_cluster::{ClusterDir, ClusterStatus, NodeState};
 use consensusctl_core::NodeId;
 use consensusctl_node::storage_fault;
+use consensusctl_server::registry::verify_data_dir;
 use consensusctl_telemetry::StorageFaultKind;
-use consensusctl_wal::{RealDisk, RollbackMarker, WalError, holds_data, in_use, verify_as};
+use consensusctl_wal::{RealDisk, WalError, holds_data, in_use};
 
 use super::diagnosis::{Diagnosis, for_data_file, for_marker};
 use super::remedy::{Particulars, Remedy};
 use super::site::{ClusterLayout, Site};
+use crate::CliResult;
 
 /// The first fault in the files of a node that does not run.
 fn examine(dir: &ClusterDir, config: &ClusterConfig, id: NodeId) -> Option<Finding> {
@@ -18,18 +22,20 @@ fn examine(dir: &ClusterDir, config: &ClusterConfig, id: NodeId) -> Option<Findi
     if in_use(&RealDisk, &data_dir) == Ok(true) {
         return None; // Someone runs the node without the supervisor.
     }
-    let owner = config.identity_of(id);
     let errors = if holds_data(&RealDisk, &data_dir) {
-        verify_as(&RealDisk, &data_dir, Some(&owner))
+        verify_data_dir(&data_dir, Some(&config.identity_of(id)))
             .map_or_else(|error| vec![error], |report| report.problems)
     } else {
         vec![WalError::Missing { dir: data_dir }]
     };
-    if let Some(file) = errors.iter().find_map(storage_fault) {
-        return Some(Finding::UnusableFile { node: Some(id), file });
-    }
-    let error = RollbackMarker::read(&RealDisk, &dir.node_marker(id), &owner).err()?;
-    Some(Finding::UnusableMarker { node: id, file: storage_fault(&error)? })
+    errors.iter().find_map(|error| {
+        let file = storage_fault(error)?;
+        Some(if Path::new(&file.file) == dir.node_marker(id) {
+            Finding::UnusableMarker { node: id, file }
+        } else {
+            Finding::UnusableFile { node: Some(id), file }
+        })
+    })
 }
 
 /// Examines the files of the nodes that are down. If a file would keep a node from starting, `status` reports that file
@@ -51,12 +57,12 @@ pub(super) fn examine_stopped_nodes(dir: &ClusterDir, status: &mut ClusterStatus
 
 /// Diagnoses problems in the data files of a stopped cluster.
 ///
-/// Returns an empty list if the cluster is running, has never served clients, or has no readable configuration.
-pub(super) fn examine_stopped_cluster(dir: &ClusterDir) -> Vec<Diagnosis> {
-    let config = match ClusterConfig::load(&dir.config()) {
-        Ok(config) if dir.served().exists() && !dir.is_running() => config,
-        _ => return Vec::new(),
-    };
+/// Returns an empty list if the cluster is running, or has never served clients. Fails if its configuration is unusable.
+pub(super) fn examine_stopped_cluster(dir: &ClusterDir) -> CliResult<Vec<Diagnosis>> {
+    if !dir.served().exists() || dir.is_running() {
+        return Ok(Vec::new());
+    }
+    let config = ClusterConfig::load(&dir.config())?;
     let findings: Vec<_> =
         config.members.iter().filter_map(|member| examine(dir, &config, member.id)).collect();
     let nodes = config.members.len();
@@ -82,5 +88,5 @@ pub(super) fn examine_stopped_cluster(dir: &ClusterDir) -> Vec<Diagnosis> {
         };
         Diagnosis::new(finding, remedy, &site, &particulars)
     };
-    findings.iter().map(diagnose).collect()
+    Ok(findings.iter().map(diagnose).collect())
 }

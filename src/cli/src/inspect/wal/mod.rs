@@ -6,9 +6,9 @@ use clap::{Args, Subcommand};
 use consensusctl_cluster as cluster;
 use consensusctl_core::text::counted;
 use consensusctl_core::{Lsn, SuggestedCommand};
+use consensusctl_server::registry::verify_data_dir;
 use consensusctl_wal::{
     BatchState, DirectoryReport, InspectOptions, InspectedEntry, RealDisk, WalError, inspect, list_data_dir,
-    verify,
 };
 use serde::Serialize;
 
@@ -176,7 +176,7 @@ fn verify_all(context: &mut CliContext<'_>, args: &DirArgs) -> CliResult {
     let dirs = directories(context, args)?;
     let bar = context.out.progress(dirs.len() as u64, "verifying data directories");
     for dir in dirs {
-        reports.push(verify(&RealDisk, &dir)?);
+        reports.push(verify_data_dir(&dir, None)?);
         bar.inc(1);
     }
     bar.finish_and_clear();
@@ -194,6 +194,14 @@ fn verify_all(context: &mut CliContext<'_>, args: &DirArgs) -> CliResult {
         return Err(CliError::failed(format!("found damage in {}", damaged.join(", ")))
             .hint(format!("inspect it with: {}", SuggestedCommand::new("wal inspect").args(&damaged))));
     }
+    let older = dirs_with(Verdict::OlderFormat);
+    if !older.is_empty() {
+        return Err(CliError::failed(format!(
+            "cannot verify {}: the files have an older format",
+            older.join(", ")
+        ))
+        .hint("convert the data with `consensusctl cluster recover`, which also verifies it"));
+    }
     let unchecked = dirs_with(Verdict::OtherFormat);
     if !unchecked.is_empty() {
         return Err(CliError::failed(format!(
@@ -209,25 +217,24 @@ fn verify_all(context: &mut CliContext<'_>, args: &DirArgs) -> CliResult {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Verdict {
     Sound,
-    /// Another release has written the files. They may well be intact, but this release cannot tell.
+    /// An earlier release has written the files. They may well be intact, but only their conversion can tell.
+    OlderFormat,
+    /// A later release or another program has written the files.
     OtherFormat,
     Damaged,
 }
 
 impl Verdict {
     fn of(report: &DirectoryReport) -> Self {
-        let is_format = |problem: &WalError| {
-            matches!(problem, WalError::OlderFormat { .. } | WalError::NewerFormat { .. })
-        };
         // No checksum covers a snapshot's format number. So if this release can read the identity, a snapshot with
         // another number is damaged.
         let is_identity_readable = report.identity.is_some();
-        if report.problems.is_empty() {
-            Self::Sound
-        } else if !is_identity_readable && report.problems.iter().all(is_format) {
-            Self::OtherFormat
-        } else {
-            Self::Damaged
+        match report.problems.first() {
+            None => Self::Sound,
+            Some(WalError::OlderFormat { .. }) if !is_identity_readable => Self::OlderFormat,
+            Some(WalError::NewerFormat { .. }) if !is_identity_readable => Self::OtherFormat,
+            Some(WalError::OtherState { .. }) => Self::OtherFormat,
+            Some(_) => Self::Damaged,
         }
     }
 }
@@ -237,7 +244,8 @@ pub(super) fn describe(report: &DirectoryReport) -> String {
     let dir = report.dir.display();
     let mut text = match Verdict::of(report) {
         Verdict::Sound => format!("{dir}: sound: {}", describe_contents(report)),
-        Verdict::OtherFormat => format!("{dir}: not verified: another release has written it"),
+        Verdict::OlderFormat => format!("{dir}: not verified: an earlier release has written it"),
+        Verdict::OtherFormat => format!("{dir}: not verified: another release or program has written it"),
         Verdict::Damaged => format!("{dir}: DAMAGED: {}", describe_contents(report)),
     };
     for problem in &report.problems {

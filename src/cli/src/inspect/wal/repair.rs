@@ -8,9 +8,9 @@ use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_core::text::counted;
 use consensusctl_core::{NodeId, PublicKey};
 use consensusctl_node::{new_data_id, storage_fault};
+use consensusctl_server::registry::verify_data_dir;
 use consensusctl_wal::{
     Damage, Identity, Readable, RealDisk, WalError, cut_off, in_use, mark_spent, read_as_far_as_possible,
-    verify,
 };
 use serde::Serialize;
 
@@ -155,7 +155,7 @@ fn read(dir: &Path, start_empty: &str) -> CliResult<Readable> {
         let is_in_log = |problem: &WalError| {
             storage_fault(problem).is_some_and(|fault| Path::new(&fault.file).starts_with(dir.join("wal")))
         };
-        let mut problems = verify(&RealDisk, dir)?.problems.into_iter();
+        let mut problems = verify_data_dir(dir, None)?.problems.into_iter();
         problems.find(|problem| found.damage.is_none() || !is_in_log(problem)).map_or(Ok(found), Err)
     });
     readable.map_err(|error| {

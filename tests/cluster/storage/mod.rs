@@ -1,5 +1,7 @@
 //! Files that are lost or damaged, and files of other owners.
 
+mod agreement;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
