@@ -33,7 +33,7 @@ $ c doctor --data-dir data | grep 'data: not verified'
 $ c doctor --data-dir data | grep 'cluster recover'
 $ c cluster recover --data-dir data 2>&1 | grep 'has everything that was acknowledged'
 $ mv data old && c cluster new --replace-id cluster.toml && c keys certify --config cluster.toml
-$ c backup restore recovered.backup --config cluster.toml --id 1 --data-dir data --bump-revision 0
+$ c backup restore recovered.backup --config cluster.toml --id 1 --data-dir data --bump-revision 0 --unverified
 & c node --id 1 --data-dir data
 ~ c wait --until ready
 ";

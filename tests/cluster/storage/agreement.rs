@@ -126,6 +126,10 @@ fn node_accepts(lab: &Lab, marker: &Path) -> bool {
     let dir = lab.node_dir(1);
     let mut command = lab.command(&["node", "--id", "1"]);
     command.arg("--config").arg(dir.with_file_name("cluster.toml")).arg("--data-dir").arg(&dir);
+    let key = dir.with_file_name("keys").join("node-1.key");
+    if key.exists() {
+        command.arg("--key").arg(key);
+    }
     let mut node =
         command.arg("--marker").arg(marker).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(node.stderr.take().unwrap()).lines().map(Result::unwrap);

@@ -89,8 +89,13 @@ pub(crate) async fn run(context: &mut CliContext<'_>, args: &RecoverArgs) -> Cli
         context
             .out
             .result(&serde_json::json!({"file": out, "revision": revision, "complete": complete}), &text)?;
+        let lacks_signatures = complete && config.entry().signs;
         if !files.are_all_here() {
-            context.out.note(&next_steps(&file, out, !args.data_dir.is_empty()));
+            context.out.note(&next_steps(&file, out, args, lacks_signatures));
+        } else if lacks_signatures {
+            context
+                .out
+                .note("no replica has signed this file: restore it with `backup restore --unverified`");
         }
         return Ok(());
     }
@@ -143,12 +148,15 @@ fn owner_of(dir: &Path) -> Result<Option<Identity>, WalError> {
     }
 }
 
-fn next_steps(config: &Path, backup: &Path, names_dirs: bool) -> String {
+fn next_steps(config: &Path, backup: &Path, args: &RecoverArgs, lacks_signatures: bool) -> String {
     let replace_id = SuggestedCommand::new("cluster new --replace-id").arg(config.display());
-    let restore = SuggestedCommand::new("backup restore")
+    let mut restore = SuggestedCommand::new("backup restore")
         .arg(backup.display())
         .option("--config", config.display())
-        .option_for_each("--data-dir", names_dirs.then_some("DIR"));
+        .option_for_each("--data-dir", args.data_dir.first().map(|_| "DIR"));
+    if lacks_signatures {
+        restore = restore.flag("--unverified");
+    }
     let install = SuggestedCommand::new("node install").option("--restore", backup.display());
     format!(
         "to continue with the same members and CA:\n  \
