@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use consensusctl_core::machine::{Context, Restore, RestoreError, Snapshot};
+use consensusctl_core::machine::{ClientTable, Context, Restore, RestoreError, Snapshot};
 use consensusctl_core::{
     self as core, Configuration, Decode, DecodeError, Digest, Encode, FaultModel, Index, MembershipChange,
     NodeId, Proposal, SimpleStateMachine, State, UnknownCommand,
@@ -260,6 +260,16 @@ impl core::StateMachine for Replicated {
 
     fn digest(state: &mut State<Self>) -> Digest {
         state.snapshot().digest()
+    }
+
+    fn only_reads(command: &Bytes) -> bool {
+        matches!(Command::from_bytes(command.clone()), Ok(Command::Query(_)))
+    }
+
+    /// Leaves out the client table, in which PBFT stores the replies to queries. PBFT's checkpoints cover that table.
+    fn compared_digest(state: &mut State<Self>) -> Digest {
+        let machine = state.machine.image();
+        State { applied: state.applied, clients: ClientTable::default(), machine }.digest()
     }
 
     fn snapshot(state: &mut State<Self>, _piece_bytes: usize) -> Arc<dyn Snapshot> {

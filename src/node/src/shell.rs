@@ -412,7 +412,6 @@ fn host_setup(
     Ok(HostSetup {
         disk: faults.wrap(Arc::new(disk.clone())),
         marker_disk: Arc::new(disk.clone()),
-        has_marker_file: config.marker.is_some(),
         own_marker,
         new_data_id: new_data_id(),
         listed: config.members.iter().map(|member| member.id).collect(),

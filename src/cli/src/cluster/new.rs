@@ -134,6 +134,10 @@ fn identify(context: &CliContext<'_>, args: &NewArgs) -> CliResult<Written> {
             "choose another directory; `{new}` without other options adds an id if there is none"
         )));
     }
+    let converted = fs::read_to_string(path).ok().and_then(|text| registry::convert_settings(&text));
+    if let Some(converted) = converted.filter(|_| args.replace_id) {
+        rewrite(path, |_| Ok(converted))?;
+    }
     let draft = Draft::load(path, None)?;
     let before = draft.named_id();
     let replaced = match (before, args.replace_id) {

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use bump::RevisionBump;
 use consensusctl_core::{BootstrapMember, Keys, NodeId, TrustedCheckpoint, TrustedCluster};
 use consensusctl_engine::{Backup, Salvage, SalvageReport, Survivor};
-use consensusctl_kv::{Store, version_0_2};
+use consensusctl_kv::{Store, StoredPassword, version_0_2};
 use consensusctl_node::wall_time;
 use consensusctl_server::{etcd_snapshot, registry};
 use consensusctl_wal::{
@@ -98,6 +98,7 @@ pub(crate) fn restore_from(
         )
         .hint(format!("{NEW_ID}; if the other nodes run already, start this one with --rejoin instead")));
     }
+    refuse_imported_passwords(&backup, config)?;
     let saved = backup.state.revision();
     let restoration = bump.restoration(config.created_ms);
     let revisions = Revisions { saved, first: restoration.first_revision(saved) };
@@ -121,6 +122,21 @@ pub(crate) fn restore_from(
         first_starts.record_restore(config, *id, revisions);
     }
     Ok(backup.warnings())
+}
+
+/// Fails if `backup` would bring passwords from etcd's snapshot into a BFT cluster, where whoever has that snapshot could
+/// log in with them. A Raft node replaces such a password at its first use.
+fn refuse_imported_passwords(backup: &Backup<Store>, config: &ClusterConfig) -> Result<()> {
+    let becomes_bft = config.entry().signs && backup.origin.protocol != config.protocol;
+    let mut users = backup.state.auth().users.values();
+    if becomes_bft && users.any(|user| matches!(user.password, StoredPassword::Bcrypt { .. })) {
+        let protocol = config.protocol;
+        return Err(Error::usage(format!(
+            "on {protocol}, whoever has etcd's snapshot could log in as its users; nothing was restored"
+        ))
+        .hint("use `import --from-etcd FILE --user root`, which keeps only that user's password"));
+    }
+    Ok(())
 }
 
 /// Recovers the best available state from the surviving data directories `dirs`, which may be those of an earlier

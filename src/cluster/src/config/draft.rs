@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use consensusctl_core::SuggestedCommand;
-use consensusctl_server::registry::Entry;
+use consensusctl_server::registry::{self, Entry};
 
 use super::error::ParseError;
 use super::file::parse;
@@ -29,7 +29,8 @@ impl Draft {
 
     /// Validates the text of the file at `path`. Errors name the path, and key files are relative to it.
     pub fn parse(text: &str, path: &Path, protocol: Option<&'static Entry>) -> Result<Self, ConfigError> {
-        let (mut config, id) = parse(text, protocol).map_err(|error| locate(error, text, path))?;
+        let explain = |error| of_earlier_version(text, path).unwrap_or_else(|| locate(error, text, path));
+        let (mut config, id) = parse(text, protocol).map_err(explain)?;
         config.resolve_key_files(path.parent().unwrap_or(Path::new("")));
         Ok(Self { file: path.to_owned(), config, id })
     }
@@ -84,6 +85,17 @@ pub fn with_cluster_id(text: &str, path: &Path, id: u64, created_ms: u64) -> Res
         .split_inclusive('\n')
         .filter(|line| !line.trim_start().trim_start_matches(['"', '\'']).starts_with("created_ms"));
     Ok(format!("created_ms = {created_ms}\n{}", others.collect::<String>()))
+}
+
+/// The error for the configuration of a cluster that an earlier version has run. `None` for any other file.
+fn of_earlier_version(text: &str, path: &Path) -> Option<ConfigError> {
+    let Ok((_, Some(_id))) = parse(&registry::convert_settings(text)?, None) else { return None };
+    let recover = SuggestedCommand::new("cluster recover").option("--config", path.display());
+    let hint = format!(
+        "convert the cluster's data with: {recover}; if only this file is old, the release notes say how to update it"
+    );
+    let message = "this cluster is from version 0.2, whose data must be converted; nothing was changed";
+    Some(ConfigError { hint: Some(hint), ..ConfigError::new(path, message.to_owned()) })
 }
 
 /// Adds the file and line to an error.

@@ -2,12 +2,15 @@
 
 use std::collections::BTreeSet;
 use std::fs::File;
+use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use consensusctl_core::NodeId;
 use consensusctl_core::transport::{SUBJECT_DOMAIN, Subject};
 use consensusctl_net::tls::{
-    AllowedNames, CertificateAuthority, ClientPolicy, Credentials, ID, MemberProof, TlsLimits, TlsVersions,
+    AllowedNames, CertificateAuthority, ClientPolicy, Credentials, DEFAULT_VALIDITY, ID, MemberProof,
+    TlsLimits, TlsVersions,
 };
 use toml::{Table, toml};
 
@@ -37,6 +40,8 @@ pub(super) struct Tls {
     pub(super) clients: ClientPolicy,
     /// Whether the peer URLs with TLS demand a certificate.
     pub(super) checks_peers: bool,
+    /// For how long the generated certificates are valid.
+    pub(super) validity: Duration,
 }
 
 impl Tls {
@@ -118,7 +123,11 @@ impl EtcdFlags {
             (true, false) => ClientPolicy::Required,
             (true, true) => ClientPolicy::Certificate,
         };
-        Ok(Tls { pki: Pki::of_etcd(section.clone(), etcd, dir), section, clients, checks_peers })
+        let validity = match self.value::<NonZeroU16>("self-signed-cert-validity")? {
+            Some(years) => Duration::from_hours(365 * 24 * u64::from(years.get())),
+            None => DEFAULT_VALIDITY,
+        };
+        Ok(Tls { pki: Pki::of_etcd(section.clone(), etcd, dir), section, clients, checks_peers, validity })
     }
 
     /// The certificate and the key in the flags that begin with `prefix`. Warns if others can read the key.
@@ -233,10 +242,16 @@ impl EtcdFlags {
 }
 
 /// Writes a CA's certificate, the node's and the operator's to the directory `keys` in `dir`.
-pub(super) fn issue_certificates(urls: &NodeUrls, dir: &Path, state: Option<&StateDir>) -> Result<()> {
+pub(super) fn issue_certificates(
+    urls: &NodeUrls,
+    validity: Duration,
+    dir: &Path,
+    state: Option<&StateDir>,
+) -> Result<()> {
     // The state directory of a container may be missing or read-only.
     let shared = state.filter(|_| urls.are_local()).and_then(|state| shared_ca(state.path()).ok());
     let ca = shared.map_or_else(CertificateAuthority::generate, Ok).map_err(|error| cannot_issue(&error))?;
+    let ca = ca.valid_for(validity);
     let addresses =
         urls.for_peers.iter().chain(&urls.for_clients).chain(&urls.clients).filter_map(Url::address);
     let hosts = addresses.map(|address| host_of(&address).trim_matches(['[', ']']).to_owned());

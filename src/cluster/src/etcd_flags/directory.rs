@@ -9,7 +9,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use consensusctl_core::NodeId;
+use consensusctl_core::{NodeId, SuggestedCommand};
 use consensusctl_node::{Objection, wall_time};
 use consensusctl_server::Handle;
 use consensusctl_server::etcd_snapshot::RestoredCluster;
@@ -138,8 +138,13 @@ impl EtcdDir {
             ),
             (false, _) if holds_data(&RealDisk, &self.path.join(NODE)) => refuse(
                 "the data of version 0.2",
-                "start that version on it, and run `consensusctl backup save FILE`; then start this program with an empty \
-                 --data-dir, and once with --restore FILE",
+                &format!(
+                    "convert it with: {}; then start this program with an empty --data-dir, and once with --restore \
+                     recovered.backup",
+                    SuggestedCommand::new("cluster recover")
+                        .option("--config", self.config_file().display())
+                        .option("--data-dir", self.path.join(NODE).display())
+                ),
             ),
             (false, []) if !self.etcd_database().exists() => {
                 let has_staged_data = self.path.join(STAGED).join(NODE).exists();

@@ -69,7 +69,7 @@ impl EtcdFlags {
         let tls = self.tls(&urls, &path)?;
 
         let dir = EtcdDir::open(path)?;
-        if let Err(error) = issue_certificates(&urls, &dir.path, state) {
+        if let Err(error) = issue_certificates(&urls, tls.validity, &dir.path, state) {
             // A node has to start on a full disk, too, if the certificates of its last start still work.
             if tls.credentials().is_err() {
                 return Err(error);

@@ -28,6 +28,7 @@ const HONOURED_FLAGS: &[(&str, &str, &str)] = &[
     ("cert-file", "", "The certificate that clients see"),
     ("key-file", "", "Its private key"),
     ("auto-tls", "false", "Generate that certificate"),
+    ("self-signed-cert-validity", "", "The years for which generated certificates are valid"),
     ("trusted-ca-file", "", "Clients need a certificate from this CA"),
     ("client-cert-auth", "false", "The common name of a client's certificate is its user"),
     ("client-cert-allowed-hostname", "", "A client's certificate must be valid for one of these hosts"),
@@ -58,7 +59,7 @@ const HONOURED_FLAGS: &[(&str, &str, &str)] = &[
     ("max-txn-ops", "", "The most operations in a transaction"),
     ("max-request-bytes", "", "The largest write"),
     ("watch-progress-notify-interval", "", "How often quiet watches get the revision"),
-    ("auth-token", "simple", "Or `jwt,...`, whose `ttl` is the lifetime of tokens"),
+    ("auth-token", "simple", "Or `jwt,...`, with the tokens' `ttl`"),
     ("auth-token-ttl", "", "The lifetime of tokens, in seconds"),
     ("bcrypt-cost", "10", "At most 10; passwords are hashed with Argon2id"),
     ("enable-grpc-gateway", "true", "Serve the API as JSON over HTTP, too"),
@@ -73,14 +74,15 @@ const HONOURED_FLAGS: &[(&str, &str, &str)] = &[
 /// The flags that restrict access, separated by spaces. The node enforces each of them, or does not start.
 pub(super) const PROTECTIONS: &str = "trusted-ca-file client-cert-auth client-cert-allowed-hostname client-crl-file \
     peer-trusted-ca-file peer-client-cert-auth peer-cert-allowed-cn peer-cert-allowed-hostname peer-crl-file \
-    tls-min-version tls-max-version cipher-suites auth-token auth-token-ttl bcrypt-cost enable-grpc-gateway";
+    tls-min-version tls-max-version cipher-suites auth-token auth-token-ttl bcrypt-cost enable-grpc-gateway \
+    self-signed-cert-validity";
 
 /// The etcd flags with a value that are accepted but ignored, separated by spaces. A trailing `*` matches any suffix.
 pub(super) const IGNORED_FLAGS: &str = "backend-* bootstrap-defrag-threshold-megabytes \
     compact-hash-check-time compaction-* corrupt-check-time cors discovery-* distributed-tracing-* \
     downgrade-check-time enable-v2v3 feature-gates grpc-keepalive-* log-output log-outputs log-package-levels \
     log-rotation-config-json logger max-concurrent-streams max-snapshots max-wals metrics proxy-* \
-    raft-read-timeout raft-write-timeout self-signed-cert-validity snapshot-catch* snapshot-count \
+    raft-read-timeout raft-write-timeout snapshot-catch* snapshot-count \
     v2-deprecation wait-cluster-ready-timeout warning-* client-cert-file client-key-file";
 pub(super) const IGNORED_SWITCHES: &str = "compact-hash-check-enabled debug discovery-insecure-* enable-distributed-tracing \
     enable-lease-checkpoint* enable-log-rotation enable-pprof enable-v2 \

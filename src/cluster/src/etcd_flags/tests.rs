@@ -165,7 +165,7 @@ fn a_token_has_the_shortest_lifetime_that_the_flags_name() {
 }
 
 /// The flags that the node may ignore, each group with the reason why that lets nobody in.
-const HARMLESS: [(&str, &str); 5] = [
+const HARMLESS: [(&str, &str); 4] = [
     (
         "tunes storage, Raft or sockets",
         "backend-* bootstrap-defrag-threshold-megabytes compaction-* downgrade-check-time max-snapshots max-wals \
@@ -188,7 +188,6 @@ const HARMLESS: [(&str, &str); 5] = [
         "cors compact-hash-check-enabled compact-hash-check-time corrupt-check-time initial-corrupt-check \
          grpc-keepalive-* max-concurrent-streams",
     ),
-    ("the node generates a new certificate at each start", "self-signed-cert-validity"),
 ];
 
 #[test]
@@ -208,7 +207,7 @@ fn restricting_value<'a>(flag: &str, pem: &'a str) -> &'a str {
         "tls-max-version" => "TLS1.2",
         "cipher-suites" => "TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384",
         "auth-token" => "jwt,priv-key=k,ttl=3s",
-        "auth-token-ttl" | "bcrypt-cost" => "14",
+        "auth-token-ttl" | "bcrypt-cost" | "self-signed-cert-validity" => "14",
         _ if flag.ends_with("-file") => pem,
         _ if flag.contains("-allowed-") => "example.org",
         _ => panic!("--{flag} needs a value here"),

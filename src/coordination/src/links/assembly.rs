@@ -19,8 +19,6 @@ pub struct HostSetup {
     pub disk: Arc<dyn Disk>,
     /// The disk for the rollback markers. A real node bypasses injected disk faults here.
     pub marker_disk: Arc<dyn Disk>,
-    /// Whether the node keeps its own rollback marker in a file outside the data directory.
-    pub has_marker_file: bool,
     /// The rollback marker that was found outside the data directory, if any.
     pub own_marker: Option<RollbackMarker>,
     /// The lowest id that the data directory gets if the directory turns out to be an older copy.
@@ -124,7 +122,6 @@ pub fn assemble<P: FullProtocol, M: StateMachine>(
         dir,
         owner: opened.data_dir.owner().clone(),
         incarnation: run.incarnation,
-        has_own_file: host.has_marker_file,
         reached_before: found.of_peers.reached,
         saved: found.of_peers,
     };

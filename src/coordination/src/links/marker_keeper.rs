@@ -18,8 +18,6 @@ pub struct MarkerKeeper {
     pub(super) dir: PathBuf,
     pub(super) owner: Identity,
     pub(super) incarnation: u64,
-    /// Whether the node keeps its own marker outside the data directory. If not, the marker goes into `peers`.
-    pub(super) has_own_file: bool,
     /// The node's own marker, as `peers` had it when the node started.
     pub(super) reached_before: Option<RollbackMarker>,
     pub(super) saved: PeerMarkers,
@@ -38,9 +36,7 @@ impl MarkerKeeper {
     /// The markers that the file should hold now.
     pub fn current(&self, handshake: &Handshake, commits: Commits) -> PeerMarkers {
         let mut known = handshake.remembered().clone();
-        if !self.has_own_file {
-            known.reached = handshake.marker().or(self.reached_before);
-        }
+        known.reached = handshake.marker().or(self.reached_before);
         commits.add_to(known, self.incarnation)
     }
 
@@ -93,7 +89,6 @@ mod tests {
             dir: dir.clone(),
             owner: Identity { cluster_id: 7, node: NodeId(1), protocol: "toy".to_owned() },
             incarnation: 9,
-            has_own_file: false,
             reached_before: None,
             saved: PeerMarkers { floor: Some(3), ..PeerMarkers::default() },
         };

@@ -97,6 +97,18 @@ pub trait StateMachine: Clone + Debug + Default + Send + Sync + 'static {
     /// A collision-resistant hash of the whole state, including its index and its client table.
     fn digest(state: &mut State<Self>) -> Digest;
 
+    /// Whether the reply to this command is no part of history, because the command only reads. The consistency check
+    /// then ignores the reply, so that a program may mend a query.
+    fn only_reads(_command: &Bytes) -> bool {
+        false
+    }
+
+    /// The digest that the consistency check compares. It must not cover the stored replies to commands that
+    /// [only read](Self::only_reads).
+    fn compared_digest(state: &mut State<Self>) -> Digest {
+        Self::digest(state)
+    }
+
     /// Takes a snapshot of the state, split into pieces of about `piece_bytes`. Equal states must produce equal pieces.
     fn snapshot(state: &mut State<Self>, piece_bytes: usize) -> Arc<dyn Snapshot>;
 

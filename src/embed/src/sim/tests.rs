@@ -44,7 +44,7 @@ impl StateMachine for Bank {
         self.transfers += 1;
         match MISTAKE.get().filter(|_| from == to) {
             Some(Mistake::IteratesHashMap) => {
-                self.note = self.accounts.keys().fold(0, |all, id| all * 8 + id)
+                self.note = self.accounts.keys().fold(0, |all, id| all * 8 + id);
             }
             Some(Mistake::ReadsClock) => self.note = wall_clock().as_secs(),
             Some(Mistake::UsesSkippedField) => self.note = self.transfers,

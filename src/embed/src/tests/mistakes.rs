@@ -76,6 +76,44 @@ async fn a_query_that_panics_fails_only_that_call() {
     }
 }
 
+/// A build of [`List`] whose query does not panic.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct MendedList(List<u8>);
+
+impl StateMachine for MendedList {
+    type Command = u8;
+    type Query = usize;
+    type Reply = u8;
+
+    fn apply(&mut self, item: u8) -> u8 {
+        self.0.apply(item)
+    }
+
+    fn query(&self, position: usize) -> u8 {
+        self.0.0.get(position).copied().unwrap_or_default()
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_program_that_mends_a_query_replays_a_log_in_which_it_has_panicked() {
+    let mut site = Site::of::<List<u8>>(Protocol::Pbft, 4);
+    let nodes = site.join_all::<List<u8>>().await;
+    let client = Client::<List<u8>>::open(site.cluster.add_client().await.unwrap()).unwrap();
+    assert_eq!(client.query(&1).await, Err(CallError::QueryPanicked));
+    client.execute(&7).await.unwrap();
+
+    let mut mended = Vec::new();
+    for node in nodes {
+        let id = node.id();
+        assert_eq!(node.query(&0).await, Ok(7));
+        node.stop().await;
+        let node = site.open::<MendedList>(id).await.unwrap();
+        assert_eq!(node.query(&0).await, Ok(7));
+        mended.push(node);
+    }
+    assert_eq!(client.query(&1).await, Ok(0));
+}
+
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind")]
 enum Peer {

@@ -345,12 +345,18 @@ async fn giving_up_a_replacement_that_never_started_costs_no_member() {
 async fn pbft_grows_to_a_higher_tolerance_while_a_member_is_down() {
     let mut site = Site::new(Protocol::Pbft, 6);
     let mut nodes = Vec::new();
-    for id in 1..=5 {
+    for id in 1..=6 {
         nodes.push(site.join::<Sum>(id).await.unwrap());
     }
+    for node in &nodes {
+        node.ready().await.unwrap();
+    }
+    nodes.pop().unwrap().stop().await;
     let seventh = site.cluster.invite(&site.addresses[6]).await.unwrap();
     nodes.push(site.join::<Sum>(seventh).await.unwrap());
     site.cluster.change_members(&[seventh], &[]).await.unwrap();
+    nodes[5].execute(&Add { amount: 7 }).await.unwrap();
+    assert_eq!(nodes[0].query(&0).await.unwrap().0, 7);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -195,7 +195,7 @@ impl ReplayCheck {
             return differs(true);
         }
         if let Some(recorded) = self.recorded.state.filter(|state| state.index == index)
-            && recorded != StateHash::new(index, &state.digest())
+            && recorded != StateHash::new(index, &M::compared_digest(state))
         {
             return differs(false);
         }

@@ -31,7 +31,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use comparison::{Comparison, Verdict};
 use consensusctl_core::machine::Divergence;
-use consensusctl_core::{Digest, FaultModel, Index, NodeId, State, StateMachine, Time};
+use consensusctl_core::{FaultModel, Index, NodeId, State, StateMachine, Time};
 use consensusctl_wal::DataDir;
 pub(crate) use journal::ReplayCheck;
 pub use journal::ReplayError;
@@ -107,19 +107,19 @@ impl ConsistencyChecker {
     /// Hashes a state that the executor has sampled. This takes long if the state is large. `clock` reads the time.
     pub fn hash<M: StateMachine>(&mut self, mut state: State<M>, clock: &dyn Fn() -> Time) {
         let began = clock();
-        let digest = state.digest();
+        let digest = M::compared_digest(&mut state);
         self.pace.on_hashed(began, clock());
         if self.pace.take_scrub(began) && !state.is_intact() {
-            self.is_damaged = true;
-            self.doubt(Divergence { index: state.applied, is_certain: true });
+            self.on_damage(state.applied);
         }
-        self.add_digest(state.applied, &digest);
+        let hash = StateHash::new(state.applied, &digest);
+        self.comparison.add_state(hash);
+        self.journal.add_state(hash);
     }
 
-    fn add_digest(&mut self, index: Index, digest: &Digest) {
-        let state = StateHash::new(index, digest);
-        self.comparison.add_state(state);
-        self.journal.add_state(state);
+    fn on_damage(&mut self, index: Index) {
+        self.is_damaged = true;
+        self.doubt(Divergence { index, is_certain: true });
     }
 
     /// Records the executor's results, and compares them with the reports of the peers.

@@ -85,8 +85,9 @@ impl Sampler {
         let mut commands = Fingerprint::of(&slot.proposals);
         commands.mix(slot.configuration.is_some().into());
         let mut replies = Fingerprint::default();
-        for (_, result) in results {
+        for (proposal, (_, result)) in slot.proposals.iter().zip(results) {
             match result {
+                _ if M::only_reads(&proposal.command) => {}
                 ApplyResult::Now { encoded: Some(encoded), .. } => replies.bytes(encoded),
                 ApplyResult::Now { reply, .. } => match M::reply_size_hint(reply) {
                     size if size > MAX_HASHED_REPLY_BYTES => replies.mix(size as u64),

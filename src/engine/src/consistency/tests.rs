@@ -9,6 +9,7 @@ use consensusctl_core::{
 };
 use consensusctl_wal::{Crash, Disk as _, FaultyDisk, Identity, OpenMode, WalOptions};
 
+use super::sampler::SampleCurrent;
 use super::*;
 use crate::{Executed, Executor, ExecutorWork};
 
@@ -216,6 +217,33 @@ fn a_restart_ends_a_divergence_only_once_a_quorum_has_the_same_state() {
 }
 
 #[test]
+fn equal_digests_do_not_clear_a_replica_with_damaged_memory_but_a_restart_does() {
+    let mut cluster = Cluster::new(FaultModel::Byzantine, &[0; 4]);
+    cluster.run(2, 1);
+    cluster.replicas[1].checker.on_damage(Index(1));
+    cluster.run(5, 1);
+    assert_eq!(cluster.findings(), ".x..");
+    cluster.restart(1, 0).unwrap();
+    cluster.run(5, 0);
+    assert_eq!(cluster.findings(), "....");
+}
+
+#[test]
+fn an_idle_replica_reads_its_state_once_an_hour_and_writes_nothing() {
+    let mut cluster = Cluster::new(FaultModel::Crash, &[0]);
+    cluster.run(1, 1);
+    cluster.run(5, 0);
+    let used = cluster.replicas[0].disk.used();
+    cluster.now = cluster.now + Duration::from_hours(1);
+    let is_due =
+        |cluster: &Cluster| cluster.replicas[0].checker.request(cluster.now).current == SampleCurrent::Always;
+    assert!(is_due(&cluster));
+    cluster.run(1, 0);
+    assert!(!is_due(&cluster));
+    assert_eq!(cluster.replicas[0].disk.used(), used);
+}
+
+#[test]
 fn a_changed_program_is_refused_at_the_first_reply_or_the_last_state_that_differs() {
     for (is_visible, index) in [(true, 7), (false, 13)] {
         IS_VISIBLE.set(is_visible);
@@ -291,5 +319,5 @@ fn the_stored_hashes_do_not_change() {
     let mut cluster = Cluster::new(FaultModel::Crash, &[0]);
     cluster.deposit(100);
     let results = cluster.replicas[0].executor.take_results(SampleRequest::default());
-    assert_eq!(results.slots, [SlotHash { commands: 0, replies: 0 }]);
+    assert_eq!(results.slots, [SlotHash { commands: 2_145_071_471, replies: 2_221_593_674 }]);
 }

@@ -349,6 +349,26 @@ mod tests {
     }
 
     #[test]
+    fn a_value_that_changes_under_its_hash_is_noticed() {
+        let history = |value: &[u8]| {
+            let content = Content {
+                at: Moment { revision: 1, sub: 0 },
+                create: 1,
+                count: 1,
+                value: Some(value),
+                lease: 0,
+            };
+            let mut bucket = Bucket::new();
+            bucket.push(&HashPrefix::hash(b"key"), b"key", |_| content);
+            bucket.slots()[0].clone()
+        };
+        let mut slot = history(b"1000");
+        assert!(slot.is_intact());
+        slot.history = history(b"9000").history;
+        assert!(!slot.is_intact());
+    }
+
+    #[test]
     fn interpolation_leaves_only_a_few_slots_to_search() {
         let mut bucket = Bucket::new();
         let content =

@@ -20,16 +20,13 @@ use consensusctl_client::proto::pb::control::GetRevocationsRequest;
 use consensusctl_core::{Configuration, FaultModel, Index, NodeId};
 use consensusctl_net::log_throttle::RepeatedWarning;
 use consensusctl_net::tls::{RELOAD_INTERVAL, RevocationSync, Revocations};
-use consensusctl_wal::{RealDisk, replace_file};
+use consensusctl_wal::{REVOCATIONS, RealDisk, replace_file};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::Handle;
 use super::peers::Peers;
-
-/// The name of the file in the data directory. It holds the entries of a report.
-const REVOCATIONS: &str = "revocations";
 
 /// The pause between two rounds while clients wait. It stays within the peers' limit for the calls of a member.
 const STARTING_INTERVAL: Duration = Duration::from_millis(200);

@@ -69,8 +69,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
     fn has_not_diverged(&mut self, n: usize) -> CheckResult {
         match self.replica(n).consistency.checker.divergence() {
             Some(divergence) if !self.plan.participants.outside_the_fault_model => {
-                let detail = format!("{} believes that {divergence}", self.nodes[n].name());
-                Err(Violation::new("divergences-are-real", detail))
+                let detail = format!("{} finds that {divergence}", self.nodes[n].name());
+                Err(Violation::new("equal-states", detail))
             }
             _ => Ok(()),
         }

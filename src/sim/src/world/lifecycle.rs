@@ -56,7 +56,6 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let host = HostSetup {
             disk: disk.clone(),
             marker_disk: disk,
-            has_marker_file: true,
             own_marker: node.storage.known(),
             new_data_id: new_id,
             listed: listed.clone(),

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use consensusctl_core::{DataId, WallTime};
-use small_file::{ChecksummedFile, replace_checksummed};
+use small_file::{ChecksummedFile, final_name, replace_checksummed};
 
 use crate::disk::{Disk, DiskLock};
 use crate::error::{WalError, cannot};
@@ -38,6 +38,8 @@ pub(crate) const RESTORED: &str = "restored";
 pub const RUNS: &str = "runs";
 /// The name of the [`ResultsFile`](crate::ResultsFile). A node starts without it, and it does not count as data.
 pub const RESULTS: &str = "results";
+/// The name of the file with the certificates that the cluster has revoked. It does not count as data.
+pub const REVOCATIONS: &str = "revocations";
 pub(crate) const LOG: &str = "wal";
 pub(crate) const SNAPSHOTS: &str = "snapshots";
 
@@ -301,7 +303,7 @@ pub(crate) fn is_known(name: &str) -> bool {
     let small_file = name.strip_suffix(UNFINISHED).unwrap_or(name);
     [LOCK, LOG, SNAPSHOTS].contains(&name)
         || SMALL_FILES.contains(&small_file)
-        || [RUNS, RESULTS].contains(&small_file)
+        || [RUNS, RESULTS, REVOCATIONS].contains(&final_name(name))
 }
 
 pub(crate) fn write_boots(

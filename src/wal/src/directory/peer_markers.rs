@@ -34,7 +34,7 @@ pub struct PeerMarkers {
     /// The members that have founded the cluster together with this directory. Empty until the node has proof that the
     /// cluster is new, and in a directory that came later.
     pub founders: BTreeSet<NodeId>,
-    /// How far this node's own log was durable. Used only if the node has no marker file outside the data directory.
+    /// How far this node's own log was durable.
     ///
     /// A log that ends before this position has lost durable records, which a crash alone cannot explain.
     pub reached: Option<RollbackMarker>,

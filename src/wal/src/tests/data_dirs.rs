@@ -133,7 +133,7 @@ fn a_directory_of_another_cluster_node_protocol_or_format_is_refused() {
         assert_eq!(open_dir(&disk, true).unwrap_err(), error);
     }
     let message = open_dir(&disk, true).unwrap_err().to_string();
-    assert!(message.contains("older consensusctl") && message.contains("backup restore"), "{message}");
+    assert!(message.contains("older consensusctl") && message.contains("cluster recover"), "{message}");
 }
 
 #[test]

@@ -8,7 +8,7 @@ use consensusctl_core::{Configuration, Digest, Epoch, Index, SnapshotMeta, Time}
 
 use super::*;
 use crate::directory::small_file::replace_checksummed;
-use crate::directory::{LOCK, SMALL_FILES};
+use crate::directory::{LOCK, RESTORING, SMALL_FILES};
 
 /// The storage of a running node, with every kind of file.
 struct Running {
@@ -35,7 +35,9 @@ impl Running {
         let snapshots = dir.open_snapshots().unwrap();
         disk.guard().unwrap();
         let scrubber = Scrubber::new(disk.clone(), wal.reader().clone(), Time::ZERO);
-        for file in SMALL_FILES.iter().map(|name| path.join(name)).filter(|file| !file.exists()) {
+        // No node runs in a directory whose restore is unfinished.
+        let names = SMALL_FILES.iter().filter(|name| **name != RESTORING);
+        for file in names.map(|name| path.join(name)).filter(|file| !file.exists()) {
             let no_lines: &[(&str, u64)] = &[];
             replace_checksummed(&disk, &file, owner, no_lines).unwrap();
         }

@@ -12,6 +12,7 @@ use consensusctl_wal::{DataDir, RealDisk, WalOptions, file_owners, mark_spent, r
 use serde_json::json;
 
 use super::NodeFiles;
+use crate::cluster::provenance::ProvenanceArgs;
 use crate::shell::files;
 use crate::{CliContext, CliError, CliResult};
 
@@ -45,13 +46,10 @@ impl Origin {
         let data_dir = &target.data_dir;
         if let Some(backup) = &self.restore {
             self.bump.warning().inspect(|text| context.out.warn(text));
-            let warnings = restore(
-                (*files::stored(backup)?).as_ref(),
-                config,
-                std::slice::from_ref(target),
-                self.bump,
-                first_starts,
-            )?;
+            let stored = files::stored(backup)?;
+            let file = (*stored).as_ref();
+            ProvenanceArgs::default().read(context, file, Some(config))?;
+            let warnings = restore(file, config, std::slice::from_ref(target), self.bump, first_starts)?;
             for warning in warnings {
                 context.out.warn(&warning);
             }

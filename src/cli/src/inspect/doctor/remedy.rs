@@ -299,9 +299,9 @@ impl Remedy {
                 Fix::advise("use the configuration of that cluster, or move the directory aside")
             }
             Self::UseMatchingVersion => Fix::advise(
-                "run the node with the release that has written its files; compare the formats with",
+                "files of a later release need that release; convert those of an earlier one with",
             )
-            .then(SuggestedCommand::new("version")),
+            .then(site.salvage()),
             Self::RestoreFileAccess => {
                 Fix::advise("repair the disk or the file's permissions, and then").then(site.restart(id))
             }
