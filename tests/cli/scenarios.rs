@@ -147,7 +147,7 @@ fn the_documented_scenario_runs_on_both_protocols_in_the_simulator_and_on_etcd()
 
 /// A follower is cut off, while the workload goes on at the others.
 const ISOLATION: &str = r#"steps = """
-wait 20 writes
+wait 200 writes
 let alone = follower
 partition $alone
 expect refused $alone

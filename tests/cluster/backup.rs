@@ -206,18 +206,23 @@ fn a_backup_is_verified_with_only_the_bootstrap_members() {
     fs::copy(&bootstrap, path("new.toml")).unwrap();
     lab.run(&["cluster", "new", "--replace-id", &path("new.toml")]).ok();
     let key = lab.operator().with_file_name("node-1.key").display().to_string();
-    let is_refused = |error: &str| {
-        let expected = format!("error: {error}; nothing was restored\nhint: …--unverified");
-        lab.run(&["backup", "restore", &path("forged"), "--name", "new"]).fails(1, &expected);
+    let is_refused = |local_error: &str, host_error: &str| {
+        let expected = |error| format!("error: {error}; nothing was restored\nhint: …--unverified");
+        lab.run(&["backup", "restore", &path("forged"), "--name", "new"]).fails(1, &expected(local_error));
         let on_host =
             ["--config", &path("new.toml"), "--id", "1", "--key", &key, "--state-dir", &path("elsewhere")];
-        lab.run(&[&["backup", "restore", &path("forged")], &on_host[..]].concat()).fails(1, &expected);
+        lab.run(&[&["backup", "restore", &path("forged")], &on_host[..]].concat())
+            .fails(1, &expected(host_error));
     };
-    is_refused("the backup is not signed");
+    is_refused("the backup is not signed", "the backup is not signed");
     write_attestation(&read(&second).attestation.unwrap(), &mut forged).unwrap();
     verify(&path("forged"))
         .fails(1, "error: the backup has 0 valid signatures, but needs 2: it may be forged");
-    is_refused("the backup has 0 valid signatures, …");
+    // The saved cluster has grown since, and no longer trusts so few signers.
+    is_refused(
+        "the backup's signers are not proved to be members: …",
+        "the backup has 0 valid signatures, …",
+    );
     let port = free_port();
     let new = ["--nodes", "1", "--in-process", "--port", &port];
     for (file, choice) in [(&first, &["--signed-by", &bootstrap][..]), (&path("forged"), &["--unverified"])] {

@@ -30,6 +30,8 @@ impl Hosts {
     /// Starts a cluster, with a port for one more node.
     fn new(protocol: &'static str, count: u64) -> Self {
         let hosts = Self::with(protocol, count, "--create");
+        // A quorum serves before the last founder has its proof.
+        hosts.run(&["wait", "--until", "ready", "--timeout", "60s"]).ok();
         hosts.put("1");
         hosts
     }
@@ -334,7 +336,11 @@ fn a_node_whose_clock_was_ahead_writes_again_after_it_has_lost_its_data() {
         fs::remove_dir_all(hosts.path(3, "data")).unwrap();
         for id in [1, 2].into_iter().filter(|_| !peers_remember) {
             hosts.nodes.remove(&id);
-            PeerMarkers::default().write(&RealDisk, &hosts.path(id, "data"), &hosts.owner(id)).unwrap();
+            let data = hosts.path(id, "data");
+            let founders = PeerMarkers::read(&RealDisk, &data).unwrap().founders;
+            PeerMarkers { founders, ..PeerMarkers::default() }
+                .write(&RealDisk, &data, &hosts.owner(id))
+                .unwrap();
             hosts.start(id, &[]);
         }
         hosts.start(3, &["--join"]);

@@ -268,9 +268,11 @@ fn adversaries_are_shown_and_kept_until_they_are_changed() {
         let list = lab.run(&["cluster", "list", "--output", "json"]).ok().json();
         assert_eq!((&list[0]["adversaries"]["4"], &list[0]["tolerates"]), (&first.into(), &1.into()));
 
-        let again = lab.start_with(&["--malicious", "1"]).ok();
-        let unchanged = "the cluster lab is already up; nothing was changed\nwarning: --config, --malicious";
-        assert!(again.stderr.starts_with(unchanged), "{again:#?}");
+        lab.start_with(&["--malicious", "4"]).ok();
+        lab.start_with(&["--malicious", "1"]).fails(
+            1,
+            "error: the cluster lab is running, so --malicious cannot take effect; nothing was changed\nhint: …",
+        );
         lab.run(&["cluster", "down"]).ok();
         lab.start().ok();
         assert_eq!(lies()[3], first, "down and up made the node honest");

@@ -76,6 +76,8 @@ fn pbft_gets_only_the_password_that_the_import_is_given() {
         let new = ["--protocol", "pbft", "--nodes", "1", "--in-process", "--port", &port];
         lab.run(&[&["import", "--from-etcd", &file], &new[..], more].concat())
     };
+    let refused = import(&[]);
+    assert!(refused.code != 0 && refused.stderr.contains("could log in as its users"), "{refused:#?}");
     import(&["--user", "root:wrong"]).fails(1, "error: …authentication failed…");
     import(&["--user", "alice:pw"]).fails(1, "error: etcd has auth enabled, …\nhint: …");
     let notes = import(&["--user", "root:pw"]).ok().stderr;

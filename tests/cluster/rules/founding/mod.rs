@@ -52,10 +52,11 @@ impl Case {
     /// Whether the cluster must serve again without an operator, if all its other members kept their data.
     fn recovers(self) -> bool {
         match self {
-            Self(_, _, Peers::New | Peers::Empty) => false,
+            Self(_, _, Peers::New | Peers::Empty) | Self(_, Directory::Partial | Directory::Foreign, _) => {
+                false
+            }
             Self(_, Directory::Intact, _) => true,
             Self(way, Directory::Empty, _) => way.catches_up() && !self.is_undecidable(),
-            Self(_, Directory::Partial | Directory::Foreign, _) => false,
         }
     }
 

@@ -96,8 +96,8 @@ fn remove(dir: &Path) {
 impl Site {
     /// Prepares the hosts of a cluster that has never run.
     pub(super) fn new(way: Way) -> Self {
-        let size = if way.signs() { 4 } else { 3 };
-        let ports = if way.has_etcd_flags() { 2 * size } else { size };
+        let nodes = if way.signs() { 4 } else { 3 };
+        let ports = if way.has_etcd_flags() { 2 * nodes } else { nodes };
         let lab = Lab::new(ports, Mode::InProcess);
         let site = Self { way, is_founding: false, processes: BTreeMap::new(), lab };
         let addresses: Vec<_> = (1..=site.size()).map(|id| site.lab.address(id)).collect();
