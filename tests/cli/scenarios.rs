@@ -166,7 +166,8 @@ fn read_history(path: impl AsRef<Path>) -> History {
 #[track_caller]
 fn assert_each_node_is_called(history: &History, nodes: u64) {
     let partition = history.facts.iter().find(|fact| fact.what.starts_with("partition")).unwrap();
-    let (from, until) = (partition.at, partition.until.unwrap());
+    let from = partition.at;
+    let until = partition.until.unwrap();
     assert!(until - from >= 2_000_000, "{partition:?}");
     for node in NodeId::up_to(nodes).map(Some) {
         let is_bound =

@@ -20,7 +20,7 @@ enum Case {
     File(PathBuf, Damage),
     /// The log is zeros from its last write on, as after a disk that has not flushed.
     LostTail,
-    /// The same, at a node whose rollback marker is where no tool looks for it.
+    /// A lost tail at a node whose rollback marker is where no tool looks for it.
     LostTailWithMarkerElsewhere,
     OlderCopy,
     InterruptedRestore,

@@ -20,7 +20,7 @@ const PARALLEL_CASES: usize = 6;
 /// What node 1 finds on its disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Directory {
-    /// Its host was set up again, with the same steps as the first time.
+    /// The node's host was set up again, with the same steps as the first time.
     Empty,
     /// The log is gone, but other files are there.
     Partial,
