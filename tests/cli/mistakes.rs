@@ -60,7 +60,6 @@ fn a_second_up_changes_nothing_and_says_so() {
     let lab = Lab::up(3, Mode::Processes);
     let before = lab.pids();
     let unchanged = "the cluster lab is already up; nothing was changed\n\
-                     warning: --config had no effect, because the cluster is running: take it down first\n\
                      a cluster of 3 nodes tolerates 1 fault (a minority of the nodes may crash)\n";
     // On a loaded machine, a warning may follow that a node did not answer in time.
     let again = lab.start_with(&["--protocol", "raft"]).ok().stderr;
@@ -71,7 +70,25 @@ fn a_second_up_changes_nothing_and_says_so() {
         "error: the cluster lab is running, so --nodes, --fresh cannot take effect; nothing was changed\n\
          hint: take it down first: consensusctl cluster down …",
     );
+    let unmet = |option| {
+        format!(
+            "error: the cluster lab is running, so {option} cannot take effect; nothing was changed\nhint: …"
+        )
+    };
+    lab.start_with(&["--metrics-port", "9"]).fails(1, &unmet("--metrics-port"));
+    let config = std::fs::read_to_string(lab.config()).unwrap();
+    std::fs::write(lab.config(), format!("# A comment changes nothing.\n{config}")).unwrap();
+    lab.start().ok();
+    std::fs::write(lab.config(), format!("keep_revisions = 77\n{config}")).unwrap();
+    lab.start().fails(1, &unmet("--config"));
     assert_eq!(lab.pids(), before);
+}
+
+#[test]
+fn a_second_up_with_the_same_file_succeeds_after_the_first_has_made_keys() {
+    let lab = Lab::of("pbft", 4, Mode::InProcess);
+    lab.start().ok();
+    assert!(lab.start().ok().stderr.starts_with("the cluster lab is already up"));
 }
 
 #[test]

@@ -1,5 +1,8 @@
 //! The size of the store is limited: alarms, compaction, and what an operator does about them.
 
+use consensusctl_client::proto::pb::etcdserverpb as pb;
+use consensusctl_client::proto::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+
 use crate::support::{Gateway, Lab, Mode, eventually, files};
 
 /// Why `kv put` fails while the store is full.
@@ -47,6 +50,25 @@ fn a_full_store_refuses_new_data_until_there_is_space() {
         });
         assert_eq!(lab.run(&["kv", "alarm", "list"]).ok().stdout, "");
     }
+}
+
+#[tokio::test]
+async fn the_alarm_about_lost_writes_is_disarmed_only_by_name() {
+    let lab = Lab::up(1, Mode::InProcess);
+    let mut maintenance = MaintenanceClient::connect(format!("http://{}", lab.address(1))).await.unwrap();
+    let raise = pb::AlarmRequest {
+        action: pb::alarm_request::AlarmAction::Activate.into(),
+        alarm: pb::AlarmType::Corrupt.into(),
+        member_id: 0,
+    };
+    maintenance.alarm(raise).await.unwrap();
+    for more in [&[][..], &["--node", "0"]] {
+        lab.run(&[&["kv", "alarm", "disarm"], more].concat())
+            .fails(1, "error: the alarm CORRUPT stays: acknowledged writes may be lost, …\nhint: …");
+    }
+    assert_ne!(lab.run(&["kv", "put", "a", "1"]).code, 0);
+    assert_eq!(lab.run(&["kv", "alarm", "disarm", "--corrupt"]).ok().stdout, "disarmed CORRUPT\n");
+    lab.put("a", "1");
 }
 
 #[test]
@@ -135,7 +157,7 @@ fn a_node_with_wrong_data_is_found_and_serves_no_clients() {
     let alarms = || lab.run(&["kv", "alarm", "list"]).stdout;
     eventually("there is an alarm", || (alarms() == "CORRUPT: the state of node 3 is wrong\n").then_some(()));
 
-    lab.run(&["kv", "alarm", "disarm"])
+    lab.run(&["kv", "alarm", "disarm", "--corrupt"])
         .fails(1, "error: the alarm CORRUPT stays: the state of node 3 is wrong\nhint: …");
     assert_ne!(read().code, 0);
     assert_eq!(crate::support::http(&third, "GET /health", &[], "").0, 503);

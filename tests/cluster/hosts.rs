@@ -102,6 +102,32 @@ fn a_cluster_without_a_supervisor_is_found_by_its_configuration_or_any_of_its_no
 }
 
 #[test]
+fn a_fault_that_has_not_reached_every_node_is_a_partial_result() {
+    let mut hosts = Hosts::start(3, &["--laboratory"]);
+    let config = hosts.config();
+    hosts.lab.run(&["wait", "--until", "healthy", "--config", &config, "--timeout", "60s"]).ok();
+    drop(hosts.nodes.remove(0));
+    for command in [&["partition", "2"][..], &["heal"]] {
+        hosts
+            .lab
+            .run(&[command, &["--config", &config]].concat())
+            .fails(6, "error: no answer from node 1: any faults there are unknown and unchanged");
+    }
+}
+
+#[test]
+fn evidence_is_incomplete_if_more_replicas_are_silent_than_may_lie() {
+    let lab = Lab::of("pbft", 4, Mode::Processes);
+    lab.start().ok();
+    lab.run(&["kill", "4"]).ok();
+    lab.run(&["evidence", "list"]).ok();
+    lab.run(&["kill", "3"]).ok();
+    let listed = lab.run(&["evidence", "list"]);
+    assert_eq!(listed.code, 6, "{listed:#?}");
+    assert!(listed.stderr.contains("no answer from 2 nodes, so evidence may be missing"), "{listed:#?}");
+}
+
+#[test]
 fn invalid_ways_to_choose_a_cluster_are_refused() {
     let (hosts, mut others) = {
         let hosts = Hosts::start(1, &[]);

@@ -22,7 +22,7 @@ use tempfile::NamedTempFile;
 
 use super::launch::{NewClusterArgs, write_new, write_temporary};
 use super::node::NodeFiles;
-use super::provenance::{ProvenanceArgs, refuse_missing_checksum};
+use super::provenance::ProvenanceArgs;
 use crate::kv::connect::ConnectArgs;
 use crate::kv::failure::{KvFailure, explained};
 use crate::shell::files::{self, NewFile};
@@ -99,7 +99,6 @@ pub(crate) async fn run(context: &mut CliContext<'_>, command: BackupCommand) ->
         BackupCommand::Verify { file } => {
             let config = context.select.config.as_deref().map(ClusterConfig::load).transpose()?;
             let backup = read_backup((*files::stored(&file)?).as_ref(), |input| context.out.reading(input))?;
-            refuse_missing_checksum(&backup)?;
             let signers = config.map(|config| check_attestation(&config, &backup)).transpose()?;
             for warning in backup.warnings() {
                 context.out.warn(&warning);

@@ -120,21 +120,27 @@ struct LaunchArgs {
 }
 
 impl LaunchArgs {
-    /// The names of the given options that the `running` cluster in `dir` does not match.
-    fn unmet(&self, dir: &ClusterDir, running: &Info) -> CliResult<Vec<&'static str>> {
+    /// The names of the given options that the `running` cluster does not match.
+    fn unmet(&self, boot: &Boot, running: &Info) -> CliResult<Vec<&'static str>> {
+        let Boot { dir, options, .. } = boot;
+        let config = ClusterConfig::load(&dir.config())?;
         let first = running.nodes.first().and_then(|node| node.address.rsplit(':').next()?.parse().ok());
         let has_other_adversaries = !self.malicious.is_empty() && {
-            let config = ClusterConfig::load(&dir.config())?;
             let wanted = Adversaries::choose(&self.malicious, config.entry(), &config)?;
             wanted.attacks() != Adversaries::load(dir)?.attacks()
         };
-        let all = [
+        let mut all = vec![
             ("--nodes", self.nodes.is_some_and(|nodes| nodes != running.nodes.len())),
             ("--port", self.port.is_some_and(|port| Some(port) != first)),
             ("--malicious", has_other_adversaries),
             ("--fresh", self.fresh),
             ("--in-process", self.in_process && !running.in_process),
+            ("--metrics-port", self.metrics_port.is_some_and(|port| Some(port) != running.metrics_port)),
         ];
+        // The plan also fails for some of those options, with a message that is meant for a stopped cluster.
+        if options.config.is_some() && all.iter().all(|(_, is_unmet)| !is_unmet) {
+            all.push(("--config", options.would_change(dir, &config)?));
+        }
         Ok(all.into_iter().filter(|(_, is_unmet)| *is_unmet).map(|(name, _)| name).collect())
     }
 
@@ -207,7 +213,7 @@ async fn up(context: &mut CliContext<'_>, args: &UpArgs) -> CliResult {
                 ))
                 .hint("to start another cluster, give it a different name with --name NAME"));
             }
-            let unmet = launch.unmet(&boot.dir, &running)?;
+            let unmet = launch.unmet(&boot, &running)?;
             if !unmet.is_empty() {
                 let mut hint = format!("take it down first: {}", boot.dir.command("cluster down"));
                 if unmet.contains(&"--malicious") {
@@ -220,16 +226,6 @@ async fn up(context: &mut CliContext<'_>, args: &UpArgs) -> CliResult {
                 return Err(CliError::failed(message).hint(hint));
             }
             context.out.note(&format!("the cluster {name} is already up; nothing was changed"));
-            // The supervisor does not say whether it was started with the same values.
-            let unknown = [
-                ("--config", boot.options.config.is_some()),
-                ("--metrics-port", launch.metrics_port.is_some()),
-            ];
-            for (option, _) in unknown.into_iter().filter(|(_, is_given)| *is_given) {
-                context.out.warn(&format!(
-                    "{option} had no effect, because the cluster is running: take it down first"
-                ));
-            }
             cluster
         }
     };

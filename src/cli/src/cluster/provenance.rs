@@ -4,10 +4,9 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use consensusctl_cluster::config::ClusterConfig;
-use consensusctl_cluster::{check_attestation, node_list, read_backup};
+use consensusctl_cluster::{check_attestation, node_list, read_backup, read_unverified_backup};
 use consensusctl_engine::Backup;
 use consensusctl_kv::Store;
-use consensusctl_server::etcd_snapshot::UNCHECKED;
 use consensusctl_server::registry;
 
 use crate::{CliContext, CliError, CliResult};
@@ -32,11 +31,11 @@ impl ProvenanceArgs {
         file: &Path,
         target: Option<&ClusterConfig>,
     ) -> CliResult<Backup<Store>> {
-        let backup = read_backup(file, |input| context.out.reading(input))?;
-        if !self.unverified {
-            refuse_missing_checksum(&backup)?;
-            self.check_signatures(context, &backup, target)?;
+        if self.unverified {
+            return Ok(read_unverified_backup(file, |input| context.out.reading(input))?);
         }
+        let backup = read_backup(file, |input| context.out.reading(input))?;
+        self.check_signatures(context, &backup, target)?;
         Ok(backup)
     }
 
@@ -79,15 +78,5 @@ impl ProvenanceArgs {
 /// A backup that was saved without a quorum, or converted from another format, has a warning instead of signatures.
 fn should_be_signed(backup: &Backup<Store>) -> bool {
     let signs = registry::find(&backup.origin.protocol).is_some_and(|entry| entry.signs);
-    signs && (backup.attestation.is_some() || backup.warnings().is_empty())
-}
-
-/// Fails for a copy of etcd's database, as `etcdutl snapshot restore` does.
-pub(super) fn refuse_missing_checksum(backup: &Backup<Store>) -> CliResult {
-    if backup.notes.iter().any(|note| note == UNCHECKED) {
-        return Err(CliError::failed(UNCHECKED).hint(
-            "use a file from `etcdctl snapshot save`; if there is none, pass --unverified to `backup restore` or `import`",
-        ));
-    }
-    Ok(())
+    signs && (backup.attestation.is_some() || !backup.origin.may_be_behind)
 }

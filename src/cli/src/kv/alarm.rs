@@ -13,8 +13,11 @@ use crate::{CliError, CliResult, Output};
 pub(super) enum AlarmCommand {
     /// Print all alarms
     List,
-    /// Disarm alarms, and print them
+    /// Disarm the alarms NOSPACE, and print them
     Disarm {
+        /// Also disarm CORRUPT, and so accept that writes were lost
+        #[arg(long)]
+        corrupt: bool,
         /// Only those about this node; 0 for those about the whole cluster
         #[arg(long, value_name = "ID")]
         node: Option<NodeId>,
@@ -27,15 +30,15 @@ pub(super) async fn run(command: AlarmCommand, client: &Client, out: &mut Output
         AlarmCommand::List => {
             print(out, &alarms, |alarm| format!("{}: {}", name(alarm.kind), meaning(*alarm)))?;
         }
-        AlarmCommand::Disarm { node } => {
+        AlarmCommand::Disarm { corrupt, node } => {
             let chosen: Vec<_> =
                 alarms.into_iter().filter(|alarm| node.is_none_or(|id| id == alarm.member)).collect();
             let mut disarmed = Vec::new();
-            for alarm in &chosen {
+            for alarm in chosen.iter().filter(|alarm| corrupt || alarm.kind != AlarmKind::Corrupt) {
                 disarmed.extend(client.alarm(AlarmOp::Disarm(*alarm)).await?);
             }
             print(out, &disarmed, |alarm| format!("disarmed {}", name(alarm.kind)))?;
-            // A full disk and a wrong state have alarms that last as long as their cause.
+            // Besides those left out, the alarms of a full disk and of a wrong state stay while their cause does.
             if chosen.len() > disarmed.len()
                 && let Some(alarm) =
                     client.alarm(AlarmOp::List).await?.iter().find(|alarm| chosen.contains(alarm))
@@ -73,7 +76,7 @@ fn meaning(Alarm { kind, member }: Alarm) -> String {
         }
         (AlarmKind::NoSpace, member) => format!("the disk of node {member} is full"),
         (AlarmKind::Corrupt, NodeId::ZERO) => {
-            "the nodes' states differ, and all writes are refused".to_owned()
+            "acknowledged writes may be lost, so all writes are refused".to_owned()
         }
         (AlarmKind::Corrupt, member) => format!("the state of node {member} is wrong"),
     }

@@ -127,10 +127,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_flood_of_reports_does_not_keep_other_replicas_waiting() {
+    async fn a_flood_of_reports_moves_a_watch_as_far_as_a_second_replica_has_come() {
         let flood = (0..10_000).map(|through| Ok(progress(through))).collect();
         let mut watch = agreed(vec![flood, vec![Ok(progress(5))], vec![Ok(progress(6))]]);
-        while watch.next().await.unwrap().through < 6 {}
+        let mut through = 0;
+        while through < 6 {
+            through = watch.next().await.unwrap().through;
+        }
+        assert_eq!(through, 6);
     }
 
     #[tokio::test]

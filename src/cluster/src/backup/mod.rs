@@ -5,8 +5,9 @@ pub(crate) mod bump;
 pub(crate) mod first_starts;
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::fs::File;
-use std::io::{BufReader, Read, Seek};
+use std::io::{self, BufReader, Read, Seek};
 use std::path::{Path, PathBuf};
 
 use bump::RevisionBump;
@@ -29,18 +30,46 @@ const NEW_ID: &str =
     "restore it to a new cluster: `cluster new --replace-id FILE` makes one with the same members and CA";
 
 /// Reads a backup or a snapshot of etcd, and checks everything in it. `observe` can wrap the open file, to show progress.
+///
+/// Refuses a copy of etcd's database, as `etcdutl snapshot restore` does.
 pub fn read_backup<R: Read + Seek>(file: &Path, observe: impl FnOnce(File) -> R) -> Result<Backup<Store>> {
+    if lacks_checksum(file).map_err(|error| unusable(file, &error))? {
+        let why = "it has no checksum, so damage would go unnoticed; if it is a copy of member/snap/db, it also lacks \
+                   etcd's latest writes";
+        return Err(unusable(file, &why).hint(
+            "use a file from `etcdctl snapshot save`; if there is none, pass --unverified to `backup restore` or `import`",
+        ));
+    }
+    read_unverified_backup(file, observe)
+}
+
+/// Does what [`read_backup`] does, but also accepts a copy of etcd's database.
+pub fn read_unverified_backup<R: Read + Seek>(
+    file: &Path,
+    observe: impl FnOnce(File) -> R,
+) -> Result<Backup<Store>> {
     let fault_model = |protocol: &str| Some(registry::find(protocol)?.fault_model);
     let read = || {
-        let mut input = File::open(file)?;
-        // A pipe cannot be read twice.
-        if input.metadata()?.is_file() && etcd_snapshot::is_snapshot(&mut input)? {
-            return Ok(etcd_snapshot::read(observe(input), registry::default_protocol().name)?);
+        let input = observe(File::open(file)?);
+        if is_etcd_snapshot(file)? {
+            return Ok(etcd_snapshot::read(input, registry::default_protocol().name)?);
         }
-        let input = BufReader::new(observe(input));
-        Backup::read_or_convert(input, Store::new(), fault_model, Some(version_0_2::restore))
+        Backup::read_or_convert(BufReader::new(input), Store::new(), fault_model, Some(version_0_2::restore))
     };
-    read().map_err(|error| Error::usage(format!("cannot use the backup {}: {error}", file.display())))
+    read().map_err(|error| unusable(file, &error))
+}
+
+fn is_etcd_snapshot(file: &Path) -> io::Result<bool> {
+    // A pipe cannot be read twice.
+    Ok(file.metadata()?.is_file() && etcd_snapshot::is_snapshot(&mut File::open(file)?)?)
+}
+
+fn lacks_checksum(file: &Path) -> io::Result<bool> {
+    Ok(is_etcd_snapshot(file)? && !etcd_snapshot::has_checksum(file.metadata()?.len()))
+}
+
+fn unusable(file: &Path, why: &dyn Display) -> Error {
+    Error::usage(format!("cannot use the backup {}: {why}", file.display()))
 }
 
 /// A member of a new cluster whose data directory is to be restored.
@@ -58,7 +87,7 @@ pub struct RestoreTarget {
 ///
 /// Every member must be restored from the same backup, and with the same `bump`, which determines the cluster's first
 /// revision. All members in `config` are voters from the start, so that the cluster has its full fault tolerance
-/// immediately.
+/// immediately. The caller has decided to trust the file.
 pub fn restore(
     file: &Path,
     config: &ClusterConfig,
@@ -75,7 +104,7 @@ pub fn restore(
     if !config.bootstrap_members.is_empty() {
         return Err(Error::usage("the configuration is that of a cluster that has run before").hint(NEW_ID));
     }
-    restore_from(read_backup(file, |input| input)?, config, targets, bump, first_starts)
+    restore_from(read_unverified_backup(file, |input| input)?, config, targets, bump, first_starts)
 }
 
 /// Does what [`restore`] does, with a backup that is in memory and for directories that are known to be empty.

@@ -9,7 +9,7 @@ use consensusctl_engine::{Backup, Salvage};
 use consensusctl_kv::Store;
 use consensusctl_net::tls::Credentials;
 use consensusctl_node::{Objection, new_data_id, wall_time};
-use consensusctl_server::etcd_snapshot::{RestoredCluster, UNCHECKED};
+use consensusctl_server::etcd_snapshot::RestoredCluster;
 use consensusctl_server::registry;
 use consensusctl_telemetry::Advertised;
 use consensusctl_wal::{RealDisk, directory_owner};
@@ -20,7 +20,10 @@ use super::join::{check_no_original, join};
 use super::urls::{NodeUrls, Url, member_address};
 use crate::backup::restore_from;
 use crate::config::{ClusterConfig, MemberConfig, new_cluster_id};
-use crate::{Error, FirstStarts, RestoreTarget, Result, RevisionBump, StateDir, read_backup, salvage};
+use crate::{
+    Error, FirstStarts, RestoreTarget, Result, RevisionBump, StateDir, read_backup, read_unverified_backup,
+    salvage,
+};
 
 /// The highest `--bump-revision` that is applied, which leaves room for all later writes.
 const MAX_BUMP: u64 = 1 << 52;
@@ -265,9 +268,8 @@ impl EtcdFlags {
                 member.peer_urls.iter().map(|url| Url::parse(url)).collect::<std::result::Result<_, _>>();
             founders.insert(member.name.clone(), urls.map_err(invalid)?);
         }
-        let mut backup = read_backup(&dir.etcd_database(), |input| input)?;
         // etcdutl has verified the checksum, and has removed it.
-        backup.notes.retain(|note| note != UNCHECKED);
+        let mut backup = read_unverified_backup(&dir.etcd_database(), |input| input)?;
         let revision = backup.state.revision();
         // Members that were restored at different revisions must not meet. Nothing tells two restores of one snapshot apart.
         let token = format!("{} {revision}", cluster.cluster_id);

@@ -229,6 +229,7 @@ async fn prepare(
         adversaries,
         dir: dir.clone(),
         in_process: boot.in_process,
+        metrics_port: boot.options.metrics_port,
         program: boot.program.clone(),
         log: boot.log.clone(),
         web_ui,

@@ -49,6 +49,7 @@ pub(crate) struct SupervisorSetup {
     dir: ClusterDir,
     /// Whether nodes run as tasks in the supervisor instead of as processes.
     in_process: bool,
+    metrics_port: Option<u16>,
     /// The program that runs nodes.
     program: PathBuf,
     /// The nodes' log filter, if it overrides the configuration's.
@@ -235,6 +236,7 @@ impl Supervisor {
             pid: std::process::id(),
             phase: self.phase(),
             in_process: *in_process,
+            metrics_port: self.setup.metrics_port,
             directory: dir.path().to_owned(),
             page: self.page.get().cloned(),
             partition: state.partition.clone(),

@@ -100,6 +100,9 @@ pub struct Info {
     pub phase: Phase,
     /// Whether nodes run as tasks in the supervisor instead of as processes.
     pub in_process: bool,
+    /// The port on which the supervisor serves its metrics.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub metrics_port: Option<u16>,
     /// The cluster's directory.
     pub directory: PathBuf,
     /// The address of the web UI, if it is served. It contains the access token.

@@ -351,10 +351,17 @@ fn missing_messages_that_arrive_during_a_transfer_end_it() {
 
 #[test]
 fn a_transfer_survives_a_crash() {
-    for millis in [0, 100, 250, 300, 400] {
+    for pieces in 0..PIECES / 2 {
         let mut cluster = left_behind();
-        cluster.advance(millis);
+        cluster.hold("State");
+        cluster.wait_until("the transfer", |cluster| cluster.node(4).traced("fetches a state"));
+        for _ in 0..pieces {
+            cluster.deliver_one_held();
+            cluster.settle();
+        }
+        assert!(cluster.applied(4) < 14, "the transfer has ended before the crash");
         cluster.restart(4);
+        cluster.stop_holding();
         cluster.wait_executed(&["x"; 14]);
     }
 }

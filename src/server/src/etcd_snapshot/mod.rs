@@ -10,6 +10,6 @@ mod schema;
 mod tests;
 mod write;
 
-pub use read::{UNCHECKED, is_snapshot, read};
+pub use read::{has_checksum, is_snapshot, read};
 pub use restored::{RestoredCluster, RestoredMember};
 pub use write::SnapshotFile;

@@ -22,10 +22,6 @@ use crate::ApiSettings;
 /// The length of a database is a multiple of this size. That shows whether a checksum follows.
 const SECTOR_BYTES: u64 = 512;
 
-/// The note of a backup that was read from a database without a checksum.
-pub const UNCHECKED: &str = "the file has no checksum, so damage may go unnoticed; if it is a copy of member/snap/db, it also lacks \
-                             etcd's latest writes";
-
 /// How many users a warning names.
 const MAX_NAMED_USERS: usize = 10;
 
@@ -37,16 +33,19 @@ pub fn is_snapshot(file: &mut (impl Read + Seek)) -> io::Result<bool> {
     Ok(bolt::has_magic(&head))
 }
 
+/// Whether a snapshot of this `length` ends with a checksum. A copy of etcd's database does not.
+pub fn has_checksum(length: u64) -> bool {
+    !length.is_multiple_of(SECTOR_BYTES)
+}
+
 /// Reads a snapshot of etcd, or a copy of its database, as a backup of a cluster that runs `protocol`.
 ///
 /// The backup's notes say what could not carry over. Fails if the file is damaged, or exceeds the limits of the store.
 pub fn read(mut file: impl Read + Seek, protocol: &str) -> io::Result<Backup<Store>> {
     let bytes = verify_checksum(&mut file)?;
-    let has_checksum = bytes < file.seek(SeekFrom::End(0))?;
-    let notes = (!has_checksum).then(|| UNCHECKED.to_owned()).into_iter().collect();
     let mut reader = Reader::open(file, bytes)?;
     let buckets = reader.buckets()?.into_iter().collect();
-    let mut database = Database { reader, buckets, notes };
+    let mut database = Database { reader, buckets, notes: Vec::new() };
 
     let mut builder = StoreBuilder::default();
     database.read_leases(&mut builder)?;
@@ -70,7 +69,7 @@ pub fn read(mut file: impl Read + Seek, protocol: &str) -> io::Result<Backup<Sto
 fn verify_checksum(file: &mut (impl Read + Seek)) -> io::Result<u64> {
     let length = file.seek(SeekFrom::End(0))?;
     let bytes = length - length % SECTOR_BYTES;
-    if length == bytes {
+    if !has_checksum(length) {
         return Ok(bytes);
     }
     if length - bytes != size_of::<Digest>() as u64 {

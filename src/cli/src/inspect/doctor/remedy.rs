@@ -211,7 +211,7 @@ impl Remedy {
             Self::CompareData => Fix::advise(
                 "compare the nodes' data, run `member recover` for those that are wrong, and then",
             )
-            .then(site.command("kv alarm disarm")),
+            .then(site.command("kv alarm disarm --corrupt")),
             Self::FreeSpaceAndDisarm => Fix::advise(
                 "the disks are nearly full, so free space on them, or delete keys and run `kv \
                  compact`; then",
@@ -245,7 +245,7 @@ impl Remedy {
                  they run",
             )
             .then(site.recover(id)),
-            Self::RecoverAndDisarm => site.recover(id).then(disarm.option("--node", id)),
+            Self::RecoverAndDisarm => site.recover(id).then(site.command("kv alarm disarm --corrupt").option("--node", id)),
             Self::Replace => {
                 Fix::advise("check the proof with `evidence list`, and then").then(site.replace(id))
             }

@@ -103,6 +103,18 @@ impl LaunchOptions {
         Ok(config)
     }
 
+    /// Whether a start with these options would change the configuration `existing` of the cluster in `dir`.
+    pub fn would_change(&self, dir: &ClusterDir, existing: &ClusterConfig) -> Result<bool> {
+        let mut planned = self.plan(dir, Some(existing))?;
+        // A start gives the same keys to those that lack one.
+        planned.operator_key = planned.operator_key.or(existing.operator_key);
+        let is_same_client = |client| existing.clients.contains(client);
+        if planned.clients.iter().all(is_same_client) {
+            planned.clients.clone_from(&existing.clients);
+        }
+        Ok(planned.to_toml() != existing.to_toml())
+    }
+
     /// Refuses to replace a cluster with a new one that has the same id: the two could not be told apart.
     pub(crate) fn check_fresh(&self, dir: &ClusterDir) -> Result<()> {
         let Some(file) = &self.config else { return Ok(()) };

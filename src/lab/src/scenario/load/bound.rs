@@ -14,7 +14,7 @@ use rand_chacha::ChaCha8Rng;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep};
 
-use super::clients::{LinearizableReader, LoadClient, SharedKeyWriter};
+use super::clients::{BlindWriter, LinearizableReader, LoadClient, SharedKeyWriter};
 use super::{PATIENT, STANDARD, ScenarioClients};
 use crate::scenario::StepResult;
 
@@ -93,10 +93,10 @@ impl ScenarioClients {
                     ClientKind::Reads => {
                         self.spawn(Yielding { client: LinearizableReader { caller }, factor }, interval)
                     }
-                    _ => self.spawn(
-                        Yielding { client: SharedKeyWriter::new(caller, self.seed), factor },
-                        interval,
-                    ),
+                    _ => {
+                        let client = BlindWriter(SharedKeyWriter::new(caller, self.seed));
+                        self.spawn(Yielding { client, factor }, interval)
+                    }
                 };
                 self.bound.running.insert((id, kind), task);
             }

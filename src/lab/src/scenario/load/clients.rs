@@ -124,6 +124,20 @@ impl SharedKeyWriter {
         format!("{:.<VALUE_BYTES$}", format!("{}.{} of {}", self.caller.id(), self.written, self.run)).into()
     }
 
+    fn any_key(&self, rng: &mut ChaCha8Rng) -> Bytes {
+        self.caller.key(&format!("{SHARED_PREFIX}{}", rng.random_range(0..SHARED_KEYS)))
+    }
+
+    async fn write(&mut self, key: Bytes, rng: &mut ChaCha8Rng) -> Result<(), Error> {
+        if rng.random_ratio(1, 6) {
+            let delete = DeleteRangeRequest { key, prev_kv: true, ..DeleteRangeRequest::default() };
+            return self.caller.delete(delete).await.map(drop);
+        }
+        let prev_kv = rng.random();
+        let put = PutRequest { prev_kv, ..put(key, self.value()) };
+        self.caller.put(put).await.map(drop)
+    }
+
     async fn swap(&mut self, key: Bytes) -> Result<(), Error> {
         let found = self.caller.get(one(key.clone()), Consistency::Linearizable).await?;
         let revision = found.kvs.first().map_or(0, |kv| kv.mod_revision);
@@ -138,20 +152,22 @@ impl SharedKeyWriter {
 
 impl LoadClient for SharedKeyWriter {
     async fn step(&mut self, rng: &mut ChaCha8Rng) -> Result<(), Error> {
-        let key = self.caller.key(&format!("{SHARED_PREFIX}{}", rng.random_range(0..SHARED_KEYS)));
+        let key = self.any_key(rng);
         match rng.random_range(0..10) {
-            0..5 => {
-                let prev_kv = rng.random();
-                let put = PutRequest { prev_kv, ..put(key, self.value()) };
-                self.caller.put(put).await.map(drop)
-            }
-            5 => {
-                let delete = DeleteRangeRequest { key, prev_kv: true, ..DeleteRangeRequest::default() };
-                self.caller.delete(delete).await.map(drop)
-            }
+            0..6 => self.write(key, rng).await,
             6..9 => self.swap(key).await,
             _ => self.caller.get(one(key), Consistency::Linearizable).await.map(drop),
         }
+    }
+}
+
+/// Puts and deletes the shared keys, and never reads. So at a node that does not answer, the call that hangs is a write.
+pub(super) struct BlindWriter(pub(super) SharedKeyWriter);
+
+impl LoadClient for BlindWriter {
+    async fn step(&mut self, rng: &mut ChaCha8Rng) -> Result<(), Error> {
+        let key = self.0.any_key(rng);
+        self.0.write(key, rng).await
     }
 }
 

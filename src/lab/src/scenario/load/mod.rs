@@ -7,7 +7,7 @@
 //! | ledger writer | adds a row to a ledger and updates a tally in one transaction | a lost row, half a transaction |
 //! | counter | increments a shared counter by compare-and-swap | a write executed twice |
 //! | linearizable reader | reads all keys of the writers | a stale read |
-//! | [bound] writer and reader | do the same as those above, at one node each | a stale read or a lost write at a node that the others avoid |
+//! | [bound] writer and reader | put, delete and read those keys, at one node each | a stale read or a lost write at a node that the others avoid |
 //! | serializable reader | reads the same keys from a random node | a state that never existed |
 //! | watcher | builds a copy of the store from the changes of a watch | a change that a watch omits or repeats |
 //! | recorded watches | watches a random node with random options | any broken guarantee of watches |
