@@ -230,6 +230,11 @@ async fn quarantine(handle: Handle<Replicated>) -> String {
         let why = match status.quarantine {
             Some(fault) => fault.to_string(),
             None if status.replica.needs_key => status.replica.why.join("; "),
+            None if status.replica.lost.is_some_and(|lost| lost.is_executed) => {
+                return "the other members have lost acknowledged commands, and this node has the last copy: keep its \
+                        directory"
+                    .to_owned();
+            }
             None => continue,
         };
         return format!("the node cannot go on with its data: {why}. Replace the member");

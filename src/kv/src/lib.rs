@@ -118,7 +118,6 @@ mod store;
 mod types;
 mod watch;
 
-pub use auth::authorize::SystemPrincipal;
 pub use auth::{Auth, UserAccount};
 pub use codec::MAX_TXN_DEPTH;
 pub use config::{COMPACTION_STEP, StoreConfig};

@@ -162,6 +162,10 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
             return;
         }
         self.checked = now;
+        // A node that keeps entries which its leader lacks differs anyway, but must stay able to raise the alarm.
+        if self.replica_status().lost.is_some_and(|lost| lost.is_executed) {
+            return;
+        }
         let (report, divergence) = self.consistency.report();
         self.links.announce_results(report, divergence.is_some());
         // A BFT replica stays in the protocol, which trusts no single replica, and repairs its state.

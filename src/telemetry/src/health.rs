@@ -387,8 +387,9 @@ impl NodeStatus {
         );
         report(
             ProblemKind::DataDiffers,
-            has_alarm(AlarmReport::CORRUPT, None)
-                .then(|| "the nodes' data differs, so writes are refused".to_owned()),
+            has_alarm(AlarmReport::CORRUPT, None).then(|| {
+                "the alarm CORRUPT refuses writes, because acknowledged writes may be lost".to_owned()
+            }),
         );
         let corruption = match self.divergence {
             Some(divergence) => Some(divergence.to_string()),

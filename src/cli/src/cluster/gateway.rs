@@ -8,7 +8,9 @@ use clap::Args;
 use consensusctl_client::Options;
 use consensusctl_cluster::config::{ClusterConfig, LogConfig};
 use consensusctl_cluster::keys::KeyClaim;
-use consensusctl_cluster::{Connector, GatewayTlsSource, gateway_connector, keys, listen, serve_gateway};
+use consensusctl_cluster::{
+    Connector, GatewayTlsSource, gateway_connector, is_loopback, keys, listen, serve_gateway,
+};
 use consensusctl_server::{MIN_CALL_MEMORY, limit_call_memory};
 use serde_json::json;
 
@@ -38,7 +40,8 @@ up` makes four for this machine, and docs/how-to/gateway.md shows how to make on
 
 The gateway can start before the cluster, and works as soon as the cluster does. If the outcome of a write is \
 unknown, it says so, and never repeats the write in a way that could execute it twice. Anyone who can reach its port \
-can use its key, so let it listen only on a loopback address, or use --client-ca.
+can use its key, so it listens on a loopback address by default. For a cluster with client certificates, any other address needs \
+--client-ca.
 
 SIGTERM and Ctrl-C stop it once the calls in progress have ended. Logs go to standard error.")]
 pub(crate) struct GatewayArgs {
@@ -92,6 +95,12 @@ pub(crate) async fn run(context: &mut CliContext<'_>, args: GatewayArgs) -> CliR
     )?;
     let upstream = args.upstream(context).await?;
     let tls = args.certificate.as_deref().map(|file| tls_source(file, &args).load()).transpose()?;
+    if args.client_ca.is_none() && !is_loopback(&args.listen) && context.demands_certificates()? {
+        let message =
+            format!("the cluster is used with client certificates, but {} would let anyone in", args.listen);
+        return Err(CliError::usage(message)
+            .hint("listen on a loopback address, or pass --certificate and --client-ca"));
+    }
     let listener = listen("the gateway", &args.listen, "--listen ADDRESS")?;
     announce(context, &upstream, &listener)?;
     if args.client_ca.is_none() {

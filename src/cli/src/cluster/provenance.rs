@@ -64,7 +64,7 @@ impl ProvenanceArgs {
         };
         let signers = check_attestation(&source, backup).map_err(|error| {
             CliError::failed(format!("{}; nothing was restored", error.message)).hint(
-                "if other keys have signed it, pass the configuration of that time to `backup restore` with --signed-by \
+                "if other keys have signed it, pass the configuration of that time with --signed-by \
                  FILE; if you trust the file anyway, as one from `cluster recover`, pass --unverified",
             )
         })?;

@@ -154,10 +154,11 @@ fn next_steps(config: &Path, backup: &Path, args: &RecoverArgs, lacks_signatures
         .arg(backup.display())
         .option("--config", config.display())
         .option_for_each("--data-dir", args.data_dir.first().map(|_| "DIR"));
+    let mut install = SuggestedCommand::new("node install").option("--restore", backup.display());
     if lacks_signatures {
         restore = restore.flag("--unverified");
+        install = install.flag("--unverified");
     }
-    let install = SuggestedCommand::new("node install").option("--restore", backup.display());
     format!(
         "to continue with the same members and CA:\n  \
          1. stop all nodes for good, and move their data directories and rollback markers aside\n  \

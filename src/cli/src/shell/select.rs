@@ -14,6 +14,7 @@ use consensusctl_cluster::config::{ClusterConfig, MemberConfig};
 use consensusctl_cluster::{Access, Cluster, ClusterDir, SupervisedCluster, needs_supervisor, operator_file};
 use consensusctl_core::text::joined;
 use consensusctl_core::{CommandOption, NodeId};
+use consensusctl_net::tls::ClientPolicy;
 
 use super::candidates;
 use super::refusal::Refusal;
@@ -351,6 +352,15 @@ impl CliContext<'_> {
             Selection::File(file) => Ok(file),
             Selection::Endpoints(_) => Err(needs_configuration()),
         }
+    }
+
+    /// Whether the chosen cluster admits only clients with a certificate. Without a configuration, a certificate that the
+    /// user has named is the only sign.
+    pub(crate) fn demands_certificates(&mut self) -> CliResult<bool> {
+        Ok(match self.selection()? {
+            Selection::Endpoints(_) => self.select.names_certificate(),
+            _ => ClusterConfig::load(&self.config_file()?)?.client_tls == ClientPolicy::Certificate,
+        })
     }
 }
 

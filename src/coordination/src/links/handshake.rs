@@ -290,8 +290,6 @@ impl Handshake {
         if self.setup.founding.is_asking() {
             // First, because a node that has lost its disk has also forgotten its initial state.
             self.verify_own_data(peer, message)?;
-            self.setup.founding.on_unknown_to(peer, &message.founders, now)?;
-            self.markers.founders = self.setup.founding.proven_founders();
         }
         if let Some((ours, theirs)) = self.setup.first_state.as_ref().zip(message.first_state.as_ref())
             && ours != theirs
@@ -302,6 +300,11 @@ impl Handshake {
                 first_state(theirs),
                 first_state(ours)
             )));
+        }
+        if self.setup.founding.is_asking() {
+            // Only now, because a founder that began with another state does not confirm that the cluster is new.
+            self.setup.founding.on_unknown_to(peer, &message.founders, now)?;
+            self.markers.founders = self.setup.founding.proven_founders();
         }
         if !self.setup.key_is_spent {
             self.verify_own_data(peer, message)?;

@@ -256,6 +256,17 @@ fn an_empty_node_opens_no_link_before_all_peers_have_spoken_and_its_marker_is_du
 }
 
 #[test]
+fn a_founder_that_was_restored_does_not_confirm_an_empty_one() {
+    let mut node = unproven();
+    node.setup.first_state = Some(String::new());
+    let mut restored = run(None, DataId::BOOTSTRAP, (0, 0), 10);
+    restored.setup.first_state = Some("ab".to_owned());
+    let refusal = node.verify(WITNESS, "b", &restored.greeting(NODE, Time::ZERO, true), Time::ZERO);
+    assert!(matches!(refusal, Err(HandshakeError::Refused(_))), "{refusal:?}");
+    assert_eq!(node.founding().awaited(), [WITNESS, NodeId(3)]);
+}
+
+#[test]
 fn an_empty_node_is_exposed_by_a_marker_from_before_the_first_record() {
     let mut lost = run(None, DataId::BOOTSTRAP, (0, 0), 20);
     let mut peer = run(None, DataId::BOOTSTRAP, (0, 0), 10);

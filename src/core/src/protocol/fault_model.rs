@@ -1,5 +1,7 @@
 //! [`FaultModel`]: the faults that a protocol tolerates, and the thresholds that follow from them.
 
+use crate::{Configuration, NodeId};
+
 /// The faults that a protocol tolerates. This also decides whose answer a client accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FaultModel {
@@ -43,6 +45,15 @@ impl FaultModel {
     /// The size of a quorum of the members. Any two quorums share a node, and under BFT an honest one.
     pub const fn quorum(self, members: usize) -> usize {
         (members + 1 + self.max_byzantine(members)).div_ceil(2)
+    }
+
+    /// Whether the voters of `members` for which `agrees` holds are a quorum. Only crash faults have joint consensus.
+    pub fn has_quorum(self, members: &Configuration, agrees: impl Fn(NodeId) -> bool) -> bool {
+        let voters = || members.ids().filter(|id| members.is_voter(*id));
+        match self {
+            Self::Crash => members.has_quorum(agrees),
+            Self::Byzantine => voters().filter(|id| agrees(*id)).count() >= self.quorum(voters().count()),
+        }
     }
 
     /// The tolerated faults in a few words, for people.

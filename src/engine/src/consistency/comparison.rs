@@ -175,18 +175,13 @@ impl Comparison {
     /// Judges this replica by the voters of `members`. `confirm_from` is the slot at which its state was doubted.
     pub(super) fn verdict(&self, members: &Configuration, confirm_from: Option<Index>) -> Verdict {
         let voters = members.ids().filter(|id| members.is_voter(*id)).count();
-        // The configuration knows about joint consensus, and the fault model about the larger quorums of BFT.
         let is_quorum = |counts: &dyn Fn(&Peer) -> bool| {
             let supports = |id| {
                 let unknown = Peer::default();
                 let peer = self.peers.get(&id).unwrap_or(&unknown);
                 id == self.me || (peer.differs.is_none() && counts(peer))
             };
-            let supporters = members.ids().filter(|id| members.is_voter(*id) && supports(*id)).count();
-            match self.fault_model {
-                FaultModel::Crash => members.has_quorum(supports),
-                FaultModel::Byzantine => supporters >= self.fault_model.quorum(voters),
-            }
+            self.fault_model.has_quorum(members, supports)
         };
         let peers = self.peers.iter().filter(|(id, _)| members.is_voter(**id));
         let differences = peers.filter_map(|(_, peer)| peer.differs);

@@ -100,6 +100,7 @@ impl Journal {
     /// Drops all results. While there is `doubt`, no further results are recorded.
     pub(super) fn restart(&mut self, doubt: Option<Index>) {
         self.doubt = doubt;
+        self.state = None;
         self.written_state = Index::ZERO;
         let _ = self.file.replace(&Recorded { doubt, ..Recorded::default() }.to_bytes());
     }

@@ -4,8 +4,8 @@
 //! |---|---|---|
 //! | anonymous | | ask whether the cluster responds, and begin a login |
 //! | user | a [`Credential`](crate::Credential) | what [`authorize`] allows |
-//! | member | being the origin of a proposal; its TLS certificate | [`Maintenance`](crate::Maintenance); what [`Action::is_open_to`] says |
-//! | operator | its TLS certificate | what [`Action::is_open_to`] says |
+//! | member | being the origin of a proposal | [`Maintenance`](crate::Maintenance) |
+//! | operator | its TLS certificate | what [`Action::is_open_to_operator`] says |
 //!
 //! Each `match` is exhaustive and has no default arm, so a new operation does not compile until it has a row. The time
 //! that a check takes is O(n log n) in the size of the request, plus the user's permissions for each lease that it names.
@@ -91,23 +91,12 @@ impl Op {
     }
 }
 
-/// A principal that is not a user. The cluster's CA has certified the principal, so a node recognises it without any
-/// replicated state.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SystemPrincipal {
-    /// A current member of a cluster whose nodes are trusted.
-    Member,
-    /// A holder of the operator's certificate.
-    Operator,
-}
-
 impl Action {
-    /// Whether a principal that is not a user may request this action.
-    pub fn is_open_to(&self, principal: SystemPrincipal) -> bool {
+    /// Whether the operator may request this action. The cluster's CA has certified the operator, so a node recognises
+    /// it without any replicated state.
+    pub fn is_open_to_operator(&self) -> bool {
         match self {
-            // The leader compares the data of the members.
-            Self::Hash => true,
-            Self::Inspect | Self::Snapshot | Self::Administer => principal == SystemPrincipal::Operator,
+            Self::Hash | Self::Inspect | Self::Snapshot | Self::Administer => true,
             Self::LogIn | Self::Watch(_) | Self::SetPassword => false,
         }
     }

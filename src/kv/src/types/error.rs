@@ -71,7 +71,7 @@ pub enum KvError {
     #[error("etcdserver: mvcc: database space exceeded")]
     #[codec(tag = 17)]
     NoSpace,
-    /// The nodes' states differ; see [`AlarmKind::Corrupt`](crate::AlarmKind::Corrupt).
+    /// Acknowledged writes may be lost; see [`AlarmKind::Corrupt`](crate::AlarmKind::Corrupt).
     #[error("etcdserver: corrupt cluster")]
     Corrupt,
     /// An alarm concerns a node that does not exist.

@@ -177,16 +177,15 @@ fn a_credential_tells_its_user_its_expiry_and_the_replica_that_may_read_with_it(
 }
 
 #[test]
-fn members_may_only_hash_and_operators_may_not_act_as_users() {
+fn operators_may_not_act_as_users() {
     for (action, is_read_only, is_open) in [
-        (Action::LogIn, true, [false, false]),
-        (Action::Hash, true, [true, true]),
-        (Action::Snapshot, true, [false, true]),
-        (Action::Administer, false, [false, true]),
-        (Action::SetPassword, false, [false, false]),
+        (Action::LogIn, true, false),
+        (Action::Hash, true, true),
+        (Action::Snapshot, true, true),
+        (Action::Administer, false, true),
+        (Action::SetPassword, false, false),
     ] {
-        let principals = [SystemPrincipal::Member, SystemPrincipal::Operator];
-        assert_eq!(principals.map(|principal| action.is_open_to(principal)), is_open, "{action:?}");
+        assert_eq!(action.is_open_to_operator(), is_open, "{action:?}");
         assert_eq!(action.is_read_only(), is_read_only, "{action:?}");
     }
 }

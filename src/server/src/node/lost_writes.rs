@@ -10,8 +10,7 @@ use tokio::time::sleep;
 
 use super::Handle;
 
-/// How often a node looks for a loss. A node that has executed the lost writes must raise the alarm before its
-/// consistency check takes it out of service, which takes at least twice as long.
+/// How often a node looks for a loss.
 const INTERVAL: Duration = Duration::from_millis(250);
 
 /// Runs until the alarm is committed, or the node has stopped.

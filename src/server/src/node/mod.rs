@@ -481,7 +481,7 @@ impl Handle {
 fn alarm_text(refusal: KvError) -> String {
     let why = match refusal {
         KvError::NoSpace => "the store has reached its quota, or the disks are nearly full",
-        _ => "the nodes' states differ",
+        _ => "acknowledged writes may be lost",
     };
     format!("an alarm refuses writes: {why} (see `kv alarm list`)")
 }

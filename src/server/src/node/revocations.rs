@@ -71,7 +71,8 @@ async fn follow_peers(node: Handle, file: PathBuf, stored: Revocations) {
         let knows_members = sync == RevocationSync::Complete || has_caught_up(&node).await;
         let members = node.configuration();
         let reports = ask_members(&node, &peers, &members).await;
-        let is_complete = knows_members && is_quorum(&reports, &members, node.fault_model());
+        let is_complete =
+            knows_members && node.fault_model().has_quorum(&members, |id| reports.contains_key(&id));
         sync = sync.max(if is_complete { RevocationSync::Complete } else { RevocationSync::NoQuorum });
 
         let credentials = node.credentials().clone();
@@ -121,7 +122,7 @@ async fn ask_members(node: &Handle, peers: &Peers, members: &Configuration) -> R
     let mut reports = BTreeMap::from([(node.id(), Revocations::default())]);
     let mut deadline = Instant::now() + node.request_timeout();
     loop {
-        if is_quorum(&reports, members, node.fault_model()) {
+        if node.fault_model().has_quorum(members, |id| reports.contains_key(&id)) {
             deadline = deadline.min(Instant::now() + STRAGGLER_TIMEOUT);
         }
         match timeout_at(deadline, answers.next()).await {
@@ -130,17 +131,6 @@ async fn ask_members(node: &Handle, peers: &Peers, members: &Configuration) -> R
             }
             Ok(Some((_, None))) => {}
             Ok(None) | Err(_) => return reports,
-        }
-    }
-}
-
-/// Whether the members that have sent `reports` overlap with every quorum.
-fn is_quorum(reports: &Reports, members: &Configuration, fault_model: FaultModel) -> bool {
-    let voters = || members.ids().filter(|id| members.is_voter(*id));
-    match fault_model {
-        FaultModel::Crash => members.has_quorum(|id| reports.contains_key(&id)),
-        FaultModel::Byzantine => {
-            voters().filter(|id| reports.contains_key(id)).count() >= fault_model.quorum(voters().count())
         }
     }
 }

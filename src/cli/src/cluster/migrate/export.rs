@@ -5,17 +5,14 @@ use std::time::Duration;
 
 use clap::Args;
 use consensusctl_client::{Client, Consistency, Error, Options};
-use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{Access, Connector};
 use consensusctl_core::text::counted;
 use consensusctl_kv::{AuthOp, AuthResult, KeyValue, KvError, LeaseOp, PutRequest};
-use consensusctl_net::tls::ClientPolicy;
 use indicatif::ProgressBar;
 
 use super::{Contents, Side, count_all};
 use crate::kv::connect::ConnectArgs;
 use crate::shell::password::log_in_as;
-use crate::shell::select::Selection;
 use crate::{CliContext, CliError, CliResult};
 
 const EXAMPLES: &str = "\
@@ -111,11 +108,7 @@ async fn refuse_open_copy(context: &mut CliContext<'_>, args: &ExportArgs, sourc
         return Err(CliError::failed("the cluster has auth enabled, but etcd has not; nothing was exported")
             .hint("run `etcdctl user add root` and `etcdctl auth enable`, and pass --to-user root"));
     }
-    let demands_certificates = match context.selection()? {
-        Selection::Endpoints(_) => context.select.names_certificate(),
-        _ => ClusterConfig::load(&context.config_file()?)?.client_tls == ClientPolicy::Certificate,
-    };
-    if demands_certificates && admits_strangers(args).await? {
+    if context.demands_certificates()? && admits_strangers(args).await? {
         return Err(CliError::failed(
             "the cluster is used with client certificates, but etcd lets anyone in; nothing was exported",
         )

@@ -18,7 +18,10 @@ use crate::{CliContext, CliError, CliResult};
 
 /// Where the data of a node comes from, unless its cluster is new and empty.
 #[derive(Debug, Args)]
-#[command(group = ArgGroup::new("bump").args(["bump_revision", "mark_compacted"]).multiple(true).requires("restore"))]
+#[command(group = ArgGroup::new("of_restore")
+    .args(["bump_revision", "mark_compacted", "signed_by", "unverified"])
+    .multiple(true)
+    .requires("restore"))]
 pub(super) struct Origin {
     /// Create the data directory of a node that joins a running cluster, or that has lost its data: the others bring it
     /// up to date before it votes
@@ -29,6 +32,8 @@ pub(super) struct Origin {
     pub(super) restore: Option<PathBuf>,
     #[command(flatten)]
     pub(super) bump: RevisionBump,
+    #[command(flatten)]
+    pub(super) provenance: ProvenanceArgs,
 }
 
 impl Origin {
@@ -48,7 +53,7 @@ impl Origin {
             self.bump.warning().inspect(|text| context.out.warn(text));
             let stored = files::stored(backup)?;
             let file = (*stored).as_ref();
-            ProvenanceArgs::default().read(context, file, Some(config))?;
+            self.provenance.read(context, file, Some(config))?;
             let warnings = restore(file, config, std::slice::from_ref(target), self.bump, first_starts)?;
             for warning in warnings {
                 context.out.warn(&warning);

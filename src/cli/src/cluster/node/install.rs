@@ -45,6 +45,19 @@ const LOGS: &str = "/var/log/consensusctl";
 const MARKERS: &str = "/var/lib/consensusctl-markers";
 const VOLATILE_MARKERS: &str = "/run/consensusctl";
 
+/// Opens the `backup` for a cluster with this `config`, if it is intact and genuine.
+fn open_checked(
+    context: &mut CliContext<'_>,
+    origin: &Origin,
+    backup: &Path,
+    config: &ClusterConfig,
+) -> CliResult<std::fs::File> {
+    let stored = files::stored(backup)?;
+    let file = (*stored).as_ref();
+    origin.provenance.read(context, file, Some(config))?;
+    std::fs::File::open(file).map_err(|error| CliError::cannot("read", backup, error))
+}
+
 pub(super) fn run(
     context: &mut CliContext<'_>,
     config: &ClusterConfig,
@@ -62,11 +75,7 @@ pub(super) fn run(
     if creates && !origin.join {
         check_first_start(id, &record, &markers)?;
     }
-    let backup = origin
-        .restore
-        .as_deref()
-        .map(|it| files::open(it).map_err(|error| CliError::cannot("read", it, error)))
-        .transpose()?;
+    let backup = origin.restore.as_deref().map(|it| open_checked(context, origin, it, config)).transpose()?;
     umask(Mode::from_bits_truncate(0o022));
     let program = install_program()?;
     let user = User::from_name("consensusctl")
@@ -89,7 +98,8 @@ pub(super) fn run(
         init.env("CONSENSUSCTL_STATE_DIR", MARKERS);
         if let Some(backup) = backup {
             origin.bump.warning().inspect(|text| context.out.warn(text));
-            init.args(["--restore", "-"]).stdin(backup);
+            // The backup has been checked, with files that the service's user may be unable to read.
+            init.args(["--restore", "-", "--unverified"]).stdin(backup);
             init.args(origin.bump.bump_revision.map(|bump| format!("--bump-revision={bump}")));
             init.args(origin.bump.mark_compacted.map(|marks| format!("--mark-compacted={marks}")));
         }

@@ -216,7 +216,7 @@ fn for_problem(problem: ProblemKind, file: Option<&StorageFault>, status: &Clust
             Remedy::RaiseQuotaAndDisarm
         }
         ProblemKind::QuotaReached => Remedy::Disarm,
-        ProblemKind::DataDiffers => Remedy::CompareData,
+        ProblemKind::DataDiffers => Remedy::SaveLostWrites,
         ProblemKind::Corrupt => Remedy::RecoverAndDisarm,
         ProblemKind::CertificateDue | ProblemKind::UnusableFiles => for_outdated_certificates(status),
         ProblemKind::OutdatedFile => Remedy::CorrectSetting,

@@ -47,7 +47,7 @@ pub(super) enum Remedy {
     RescueDisks,
 
     // The store.
-    CompareData,
+    SaveLostWrites,
     FreeSpaceAndDisarm,
     Disarm,
     RaiseQuota,
@@ -208,8 +208,9 @@ impl Remedy {
             Self::RescueMemory => site.rescue_memory(node_to_back_up, layout),
             Self::RescueDisks => site.rescue_disks(layout),
 
-            Self::CompareData => Fix::advise(
-                "compare the nodes' data, run `member recover` for those that are wrong, and then",
+            Self::SaveLostWrites => Fix::advise(
+                "if `status` names a node that keeps committed entries, save them with `cluster recover --from` before \
+                 you run `member recover` for it; then, to accept the loss",
             )
             .then(site.command("kv alarm disarm --corrupt")),
             Self::FreeSpaceAndDisarm => Fix::advise(

@@ -16,7 +16,6 @@ use consensusctl_core::transport::Subject;
 use consensusctl_core::{self as consensus, Encode as _, FaultModel, Time};
 use consensusctl_kv::{
     Action, Alarm, AlarmKind, AuthOp, Command, Credential, KeyRange, Op, Payload, Renewal, Store,
-    SystemPrincipal,
 };
 use consensusctl_node::NodeError;
 use consensusctl_telemetry::{AlarmReport, Limit, NodeStatus, SILENCE_TIMEOUT, Usage};
@@ -193,14 +192,9 @@ impl Upstream for NodeUpstream {
 
     fn is_open_to(&self, subject: Subject, action: &Action) -> bool {
         match subject {
-            Subject::Operator => action.is_open_to(SystemPrincipal::Operator),
+            Subject::Operator => action.is_open_to_operator(),
             // A node that is about to join does not know its id yet.
-            Subject::Node(_) if self.has_etcd_flags() && *action == Action::Inspect => true,
-            Subject::Node(id) => {
-                self.trusts_members()
-                    && self.node.configuration().get(id).is_some()
-                    && action.is_open_to(SystemPrincipal::Member)
-            }
+            Subject::Node(_) => self.has_etcd_flags() && *action == Action::Inspect,
         }
     }
 
