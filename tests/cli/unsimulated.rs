@@ -1,4 +1,4 @@
-//! The book's table of the code that the simulator does not run matches the sources, in both directions.
+//! `unsimulated.md`, the table of the code that the simulator does not run, matches the sources in both directions.
 //!
 //! The sources are read as formatted text, and items are told apart only by their names. A type counts as simulated
 //! with all its methods. Line coverage gives the finer picture.
@@ -8,6 +8,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::shared_code::sources;
+
+const TABLE_FILE: &str = "tests/cli/unsimulated.md";
 
 /// The crates that do the I/O of nodes and clients.
 const DRIVERS: [&str; 4] = ["node", "net", "server", "client"];
@@ -112,13 +114,11 @@ fn driver_modules() -> Vec<String> {
     modules
 }
 
-/// The modules and items in the book's table.
+/// The modules and items in the table.
 fn listed() -> BTreeSet<String> {
-    let page = fs::read_to_string(in_workspace("docs/explanation/simulator.md")).unwrap();
-    let (_, rest) = page.split_once("### What does not run").unwrap();
-    let section = rest.lines().take_while(|line| !line.starts_with('#'));
+    let page = fs::read_to_string(in_workspace(TABLE_FILE)).unwrap();
     let mut listed = BTreeSet::new();
-    for row in section.filter(|line| line.starts_with("| `")) {
+    for row in page.lines().filter(|line| line.starts_with("| `")) {
         let cells: Vec<&str> = row.split('|').collect();
         let package = cells[1].trim_matches([' ', '`']);
         listed.extend(words(cells[2]).map(|name| format!("{package}::{name}")));
@@ -127,14 +127,14 @@ fn listed() -> BTreeSet<String> {
 }
 
 #[test]
-fn the_book_lists_exactly_the_code_that_the_simulator_does_not_run() {
+fn the_table_lists_exactly_the_code_that_the_simulator_does_not_run() {
     let actual: BTreeSet<String> = driver_modules().into_iter().chain(unsimulated_items()).collect();
     let listed = listed();
     let missing: Vec<_> = actual.difference(&listed).collect();
     let outdated: Vec<_> = listed.difference(&actual).collect();
     assert!(
         missing.is_empty() && outdated.is_empty(),
-        "in \"What does not run\" of docs/explanation/simulator.md, add {missing:?} and remove {outdated:?}"
+        "in {TABLE_FILE}, add {missing:?} and remove {outdated:?}"
     );
 }
 

@@ -1,4 +1,4 @@
-//! Reads the headings, tables and prose of the book's pages.
+//! Reads the headings, tables and prose of Markdown pages.
 
 /// The part of a page between one heading and the next heading of any level.
 pub(super) struct Section {

@@ -1,4 +1,4 @@
-//! The book's table of rules and their checks is complete, and names only checks and tests that exist.
+//! `rules.md`, the table of rules and their checks, is complete, and names only checks and tests that exist.
 
 mod markdown;
 mod sources;
@@ -10,19 +10,22 @@ use sources::{
     Item, has_unnumbered_invariants, numbered_lists, read, rust_files, test_names, violation_names,
 };
 
-const RULES_PAGE: &str = "docs/reference/rules.md";
-const CHECKS_PAGE: &str = "docs/reference/simulator.md";
+const RULES_PAGE: &str = "tests/cli/rules/rules.md";
+const CHECKS_PAGE: &str = "tests/cli/rules/invariants.md";
 const FAULT_MODEL_PAGE: &str = "docs/explanation/fault-model.md";
 
 /// The chapter of the rules page whose sections mirror the sections of the fault model.
 const GUARANTEES: &str = "Guarantees of the fault model";
+
+/// The chapter of the rules page with the guarantees that are too detailed for the fault model. Its rows quote nothing.
+const DETAILS: &str = "Detailed guarantees";
 
 /// The chapter of the rules page that declares which numbered lists state no rules.
 const STEPS: &str = "Lists of steps";
 
 /// One row of the rules page.
 struct Row {
-    /// The path of a source file, or the heading of a section in the fault model.
+    /// The path of a source file, or the heading of a guarantee's section.
     place: String,
     /// The rule's number or letter. A guarantee has no label.
     label: String,
@@ -35,7 +38,7 @@ impl Row {
     fn of(section: &Section, cells: &[String]) -> Self {
         let heading = section.heading.as_str();
         let (place, label, quote, coverage) = match (section.chapter.as_str(), cells) {
-            (GUARANTEES, [quote, coverage]) => (heading, "", quote, coverage),
+            (GUARANTEES | DETAILS, [quote, coverage]) => (heading, "", quote, coverage),
             (STEPS, [file, quote, purpose]) => (file.as_str(), "1", quote, purpose),
             (_, [label, quote, coverage]) => (heading, label.as_str(), quote, coverage),
             _ => panic!("{RULES_PAGE} has a row with the wrong number of cells: {cells:?}"),
@@ -78,7 +81,7 @@ fn assert_none(problems: &[String]) {
 
 #[test]
 fn each_numbered_rule_has_exactly_one_row() {
-    let mut rules = rows_in(|chapter| chapter != GUARANTEES && chapter != STEPS);
+    let mut rules = rows_in(|chapter| chapter != GUARANTEES && chapter != DETAILS && chapter != STEPS);
     let mut steps = rows_in(|chapter| chapter == STEPS);
     let mut problems = Vec::new();
     for path in rust_files("src") {
@@ -157,7 +160,7 @@ fn each_row_names_real_checks_or_a_reason_and_real_tests() {
 }
 
 #[test]
-fn the_book_describes_exactly_the_violations_that_the_simulator_raises() {
+fn the_table_describes_exactly_the_violations_that_the_simulator_raises() {
     let page = sections(&read(CHECKS_PAGE));
     let rows =
         page.iter().filter(|section| section.chapter == "Invariants").flat_map(|section| &section.rows);
