@@ -15,6 +15,9 @@ const NEW: &str = env!("CARGO_BIN_EXE_queue-2");
 
 const CLIENT: &str = "operator/client-1001.json";
 
+const UNKNOWN_CALL: &str =
+    "error: version 1 of the state machine, which the cluster runs, does not know this call";
+
 /// A node's process, which is killed when it is dropped.
 struct Process(Child);
 
@@ -95,6 +98,7 @@ fn follow_the_tutorial(protocol: &str, size: u64) {
     fs::remove_dir_all(lab.dir.path().join("node-1")).unwrap();
     assert!(lab.run(OLD, "open node-1").unwrap_err().contains("cannot come back"));
     let new: u64 = lab.run(OLD, &format!("invite operator {}", addresses[0])).unwrap().parse().unwrap();
+    assert_eq!(new, size + 1);
     lab.join(new);
     lab.run(OLD, &format!("replace operator 1 {new}")).unwrap();
     lab.await_ready(new);
@@ -106,10 +110,11 @@ fn follow_the_tutorial(protocol: &str, size: u64) {
         lab.await_ready(id);
         length += 1;
         assert_eq!(lab.execute(NEW, r#"{"Push":"b"}"#).unwrap(), format!(r#"{{"Length":{length}}}"#));
-        assert!(lab.execute(NEW, r#"{"PushUrgent":"c"}"#).unwrap_err().contains("does not know this call"));
+        assert_eq!(lab.execute(NEW, r#"{"PushUrgent":"c"}"#).unwrap_err(), UNKNOWN_CALL);
     }
     lab.run(NEW, "upgrade operator").unwrap();
-    lab.execute(NEW, r#"{"PushUrgent":"c"}"#).unwrap();
+    length += 1;
+    assert_eq!(lab.execute(NEW, r#"{"PushUrgent":"c"}"#).unwrap(), format!(r#"{{"Length":{length}}}"#));
     assert_eq!(lab.execute(NEW, r#""Pop""#).unwrap(), r#"{"Item":"c"}"#);
     assert_eq!(lab.execute(OLD, r#""Pop""#).unwrap(), r#"{"Item":"a"}"#);
 
@@ -135,6 +140,7 @@ fn the_tutorial_shows_the_whole_code() {
         include_str!("../src/v2.rs"),
         include_str!("../src/program.rs"),
         include_str!("../src/simulated.rs"),
+        UNKNOWN_CALL,
     ] {
         assert!(tutorial.contains(code), "the tutorial lacks:\n{code}");
     }
