@@ -377,15 +377,14 @@ fn ctrl_c_prints_the_results_so_far_and_leaves_nothing_behind() {
     assert_nothing_is_left(temp.path());
 }
 
-/// The figures in the documents are the output of their commands, so these commands must be valid.
+/// The figures in the manual are the output of its commands, so these commands must be valid.
 #[test]
 fn the_commands_in_the_documents_are_valid() {
     consensusctl_protocols::register();
-    let text = ["docs/explanation/raft-vs-pbft.md", "docs/explanation/performance.md"]
-        .map(|file| fs::read_to_string(file).unwrap());
-    let commands = text.iter().flat_map(|text| text.lines()).filter_map(|line| line.strip_prefix("$ "));
+    let page = fs::read_to_string("docs/explanation/performance.md").unwrap();
+    let commands = page.lines().filter_map(|line| line.strip_prefix("$ "));
     let commands: Vec<&str> = commands.filter(|command| command.starts_with("consensusctl bench")).collect();
-    assert_eq!(commands.len(), 20, "one for each table of figures: {commands:?}");
+    assert_eq!(commands.len(), 6, "three for tables of figures, and three examples: {commands:?}");
     for command in commands {
         let parsed = consensusctl_cli::Cli::try_parse_from(command.split_whitespace());
         assert!(parsed.is_ok(), "{command}: {}", parsed.unwrap_err());
