@@ -348,7 +348,7 @@ fn flip_a_bit(lab: &Lab, id: u64) -> std::path::PathBuf {
     segment
 }
 
-/// The offset of the first batch in a segment; see `docs/reference/wal-format.md`.
+/// The offset of the first batch in a segment; see `docs/internals/wal-format.md`.
 const FIRST_BATCH: usize = 512;
 
 /// The offset after the last batch of a segment.

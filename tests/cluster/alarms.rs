@@ -125,7 +125,7 @@ fn change_log(lab: &Lab, node: u64, from: &str, to: &str) {
     let mut changed = 0;
     for path in segments {
         let mut segment = std::fs::read(&path).unwrap_or_default();
-        // See docs/reference/wal-format.md.
+        // See docs/internals/wal-format.md.
         let salt = segment[32..48].to_vec();
         let mut at = 512;
         while segment[at..].starts_with(b"BTCH") {

@@ -47,7 +47,7 @@ SERVICES = {
 
 
 def metadata(cluster, caller, receiver):
-    """What a node sends when it opens a stream: see docs/reference/wire-format.md."""
+    """What a node sends when it opens a stream: see docs/internals/wire-format.md."""
     return (
         ("cluster-id", cluster.id),
         ("protocol", cluster.protocol),

@@ -1,4 +1,4 @@
-# A sweep of the simulator on many machines; see docs/how-to/find-bugs.md.
+# A sweep of the simulator on many machines; see docs/internals/simulator.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

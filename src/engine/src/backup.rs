@@ -1,6 +1,6 @@
 //! [`Backup`]: the state of a replica in one file, from which a new cluster can start.
 //!
-//! `docs/reference/wal-format.md` describes the format.
+//! `docs/internals/wal-format.md` describes the format.
 
 use std::io::{self, Read, Write};
 use std::iter;
@@ -75,8 +75,8 @@ pub struct BackupOrigin {
     pub cluster_id: u64,
     /// The consensus protocol of the cluster from which the backup was taken.
     ///
-    /// The backup can be restored only with the same protocol, because each protocol keeps different data about past
-    /// requests.
+    /// It decides how the state is read, because each protocol keeps different data about past requests. The new
+    /// cluster may run another protocol.
     pub protocol: String,
     /// Whether the state was saved without a quorum, so that it may lack acknowledged writes.
     pub may_be_behind: bool,

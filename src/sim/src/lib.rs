@@ -62,7 +62,7 @@
 //! 5. No assertion fails.
 //!
 //! Each protocol's own invariants are documented in its `simulated` module, and all of them, with their names, in
-//! `docs/reference/simulator.md`.
+//! `tests/cli/rules/invariants.md`.
 //!
 //! # Limits
 //!

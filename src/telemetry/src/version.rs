@@ -16,7 +16,7 @@ pub struct Version {
     pub snapshot_format: u32,
 }
 
-/// A range of versions of the messages between nodes. `docs/reference/wire-format.md` lists them.
+/// A range of versions of the messages between nodes. `docs/internals/wire-format.md` lists them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WireVersions {
     /// The oldest supported version.

@@ -41,7 +41,7 @@
 //!   forget the same ones overwrites what the cluster acknowledged (PAR and CTRL, FAST'18, made the distinction known).
 //!
 //! The file formats, byte by byte, and what a crash leaves behind are described at the end, from
-//! `docs/reference/wal-format.md`.
+//! `docs/internals/wal-format.md`.
 //!
 //! # Invariants
 //!

@@ -50,7 +50,7 @@ fn write(disk: &FaultyDisk, path: &str, content: &[u8]) {
     disk.open(&path, OpenMode::Create).unwrap().write_at(0, content).unwrap();
 }
 
-/// Repairs the checksums of a segment's header and batches (`docs/reference/wal-format.md`). `skipped` has a bit for
+/// Repairs the checksums of a segment's header and batches (`docs/internals/wal-format.md`). `skipped` has a bit for
 /// each checksum, and the bits repeat. If a bit is set, its checksum stays as it is.
 fn seal(segment: &mut [u8], mut skipped: u8) {
     let mut set = |field: &mut [u8], covered: &[&[u8]]| {

@@ -33,7 +33,7 @@
 //! | `views-monotonic` | views never go back, even after a restart | `promises` |
 //!
 //! `shadow` also judges each single step of a replica: its reads, what it releases, recovers, serves and fetches, and
-//! its part in a view change. `docs/reference/simulator.md` lists the invariants of these steps.
+//! its part in a view change. `tests/cli/rules/invariants.md` lists the invariants of these steps.
 //!
 //! With more than f Byzantine replicas, only agreement, validity and the clients' view are checked: the others depend
 //! on the fault model.

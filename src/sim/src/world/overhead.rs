@@ -1,7 +1,7 @@
 //! Limits on overhead in the calm phase. A cluster that does far more than necessary can still give the right answers.
 //!
-//! The limits are about twice the highest values that were measured; `docs/reference/simulator.md` lists the measured
-//! values.
+//! The limits are about twice the highest values that correct runs reach. They are listed in
+//! `tests/cli/rules/invariants.md`.
 
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulated, Violation};
 

@@ -1,6 +1,6 @@
 //! Snapshots on disk: one file each, written piece by piece, and either complete or absent.
 //!
-//! `docs/reference/wal-format.md` describes the file format.
+//! `docs/internals/wal-format.md` describes the file format.
 //!
 //! A snapshot is written to a temporary file, synced, and renamed; then the directory is synced, and only then are
 //! older snapshots removed. So a crash leaves the old one, both, or the new one: [`Snapshots::open`] uses the newest

@@ -109,7 +109,7 @@ pub(crate) struct SimArgs {
     rate: u64,
     /// The faults to inject: `all`, `none`, or a list of groups (links, partitions, crashes, nodes, disks, resources)
     /// and single faults. `NAME=WEIGHT` sets how often a fault occurs, `-NAME`
-    /// excludes it; see docs/reference/simulator.md
+    /// excludes it; see docs/internals/simulator.md
     #[arg(long, value_name = "LIST", default_value = "all", value_parser = FaultMix::parse, allow_hyphen_values = true)]
     faults: FaultMix,
     /// How long clients send requests in each run, in simulated time

@@ -1,6 +1,6 @@
 //! When a server takes snapshots, and how much of its log the server keeps (Diss. §5.1.2).
 //!
-//! The proportions are those that `docs/explanation/architecture.md` promises under "The length of the log".
+//! The proportions are those that `docs/internals/architecture.md` promises under "The length of the log".
 
 use consensusctl_core::simulation::CheckResult;
 use consensusctl_core::{Index, Input, probe};

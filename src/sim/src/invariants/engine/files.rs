@@ -1,6 +1,6 @@
 //! Reads and damages the durable files of a data directory, without the log's code.
 //!
-//! `docs/reference/wal-format.md` describes the files.
+//! `docs/internals/wal-format.md` describes the files.
 
 use std::ops::Range;
 use std::path::Path;
