@@ -126,7 +126,7 @@ fn table() -> BTreeMap<String, (String, String)> {
 /// The principals. `alice` has the permissions that the calls need, and `eve` has none. `saver` may save backups.
 const PRINCIPALS: [&str; 8] = ["anonymous", "forger", "eve", "saver", "alice", "root", "node-2", "operator"];
 
-fn may((users, others): &(String, String), principal: &str, protocol: &str) -> bool {
+fn may((users, others): &(String, String), principal: &str) -> bool {
     let users: &[&str] = match users.as_str() {
         "anyone" => &PRINCIPALS,
         "every user" => &["eve", "saver", "alice", "root"],
@@ -135,9 +135,7 @@ fn may((users, others): &(String, String), principal: &str, protocol: &str) -> b
         permitted if permitted.starts_with("users who") => &["alice", "root"],
         other => panic!("who is {other:?}?"),
     };
-    users.contains(&principal)
-        || (principal == "operator" && others.contains("the operator"))
-        || (principal == "node-2" && protocol == "raft" && others.contains("members on Raft"))
+    users.contains(&principal) || (principal == "operator" && others.contains("the operator"))
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -361,7 +359,7 @@ async fn principals_may_do_what_the_table_says(protocol: &'static str) {
     let check = async |call: &Call| {
         for ((principal, caller), path) in callers.iter().flat_map(|caller| PATHS.map(|path| (caller, path)))
         {
-            let may = may(&table[call.0], principal, protocol);
+            let may = may(&table[call.0], principal);
             match call.0 {
                 "Auth/AuthDisable" if may => continue,
                 "Lease/LeaseRevoke" => {
