@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use consensusctl_cluster::config::{
-    ClusterConfig, Draft, Endpoints, MemberConfig, is_valid_name, new_cluster_id, rewrite, with_cluster_id,
+    ClusterConfig, Draft, Endpoints, is_valid_name, new_cluster_id, rewrite, with_cluster_id,
     write_checkpoint,
 };
 use consensusctl_cluster::{
@@ -23,9 +23,6 @@ use serde_json::json;
 use crate::security::keys::{Addresses, KeyPairs, placeholder_addresses};
 use crate::shell::{files, parse};
 use crate::{CliContext, CliError, CliResult};
-
-/// The section that shuts out clients without a certificate.
-const REQUIRE_CERTIFICATES: &str = "\n[client_tls]\nmode = \"certificate\"\n";
 
 /// The name of the client that gets the first certificate.
 const FIRST_CLIENT: &str = "app";
@@ -157,12 +154,9 @@ fn identify(context: &CliContext<'_>, args: &NewArgs) -> CliResult<Written> {
     let id = new_cluster_id();
     let config = draft.into_new();
     rewrite(path, |text| {
-        let mut text = with_cluster_id(text, path, id, wall_time().0)?;
+        let text = with_cluster_id(text, path, id, wall_time().0)?;
         // A cluster that gets another id keeps its clients.
-        if replaced.is_none() && is_open_to_strangers(&config) && !sets_client_tls(&text) {
-            text.push_str(REQUIRE_CERTIFICATES);
-        }
-        Ok(text)
+        Ok(if replaced.is_none() { config.closed_to_strangers(text) } else { text })
     })?;
     let mut config = ClusterConfig::load(path)?;
     if !config.bootstrap_members.is_empty() || !config.first_keys.is_empty() || config.checkpoint.is_some() {
@@ -244,7 +238,7 @@ fn create(context: &CliContext<'_>, args: &NewArgs) -> CliResult<Written> {
         Some(entry),
     )?
     .into_new();
-    if is_open_to_strangers(&config) {
+    if config.is_open_to_strangers() {
         security.push_str(REQUIRE_CERTIFICATES);
         config.client_tls = ClientPolicy::Certificate;
     }
@@ -273,16 +267,6 @@ fn create(context: &CliContext<'_>, args: &NewArgs) -> CliResult<Written> {
     let message =
         format!("wrote {shown}, a {} cluster of {nodes} with the id {id:016x}: {next}{files}", entry.name);
     Ok(Written { id, protocol: entry.name, members: count, message })
-}
-
-/// Whether a client on another host could use the store without a certificate.
-fn is_open_to_strangers(config: &ClusterConfig) -> bool {
-    config.client_tls != ClientPolicy::Certificate && !config.members.iter().all(MemberConfig::is_local)
-}
-
-/// Whether the text of a valid configuration has a section `[client_tls]`.
-fn sets_client_tls(text: &str) -> bool {
-    toml::de::DeTable::parse(text).is_ok_and(|settings| settings.get_ref().contains_key("client_tls"))
 }
 
 /// Fails if the directory of the configuration file `path` already contains a cluster's CA key.

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use consensusctl_cluster::config::{ClusterConfig, Draft};
-use consensusctl_cluster::{ClusterDir, RevisionBump, StateDir, salvage};
+use consensusctl_cluster::{ClusterDir, RevisionBump, StateDir, is_from_etcd_flags, salvage};
 use consensusctl_core::text::{counted, joined};
 use consensusctl_core::{Incomplete, NodeId, SuggestedCommand, Tally};
 use consensusctl_engine::Salvage;
@@ -149,6 +149,13 @@ fn owner_of(dir: &Path) -> Result<Option<Identity>, WalError> {
 }
 
 fn next_steps(config: &Path, backup: &Path, args: &RecoverArgs, lacks_signatures: bool) -> String {
+    if is_from_etcd_flags(config) {
+        return format!(
+            "to continue: stop all nodes for good, and start each with an empty --data-dir, a new --initial-cluster-token \
+             and, once, --restore {}",
+            backup.display()
+        );
+    }
     let replace_id = SuggestedCommand::new("cluster new --replace-id").arg(config.display());
     let mut restore = SuggestedCommand::new("backup restore")
         .arg(backup.display())

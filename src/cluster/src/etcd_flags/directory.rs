@@ -168,6 +168,11 @@ impl EtcdDir {
             .collect()
     }
 
+    /// Notes that the node is to begin with data, so that no start after an interruption begins empty.
+    pub(super) fn note_restore(&self) -> Result<()> {
+        create_private(&self.path.join(STAGED).join(NODE))
+    }
+
     /// Replaces whatever the directory holds by a new node. `fill` gets the path for the node's first data, if it has any.
     pub(super) fn begin<T>(
         &self,

@@ -87,6 +87,7 @@ impl NewNode {
         first_starts: &FirstStarts,
     ) -> Result<Vec<String>> {
         dir.begin(&self.identity, &self.advertised, |data_dir| {
+            dir.note_restore()?;
             let target = RestoreTarget { id: self.identity.id, data_dir, key_file: None };
             restore_from(backup, &cluster_of(&self.identity), &[target], bump, first_starts)
         })
@@ -233,6 +234,7 @@ impl EtcdFlags {
     /// Founds a cluster with the data in `--restore`.
     fn restore(&mut self, dir: &EtcdDir, urls: &NodeUrls, state: Option<&StateDir>) -> Result<Identity> {
         let node = self.as_founder(urls)?;
+        dir.note_restore()?;
         let backup = read_backup(self.text("restore").as_ref(), |input| input)?;
         let bump_revision = self.value::<u64>("bump-revision")?.map(|it| it.min(MAX_BUMP) as i64);
         if bump_revision.is_none() && node.identity.members.len() > 1 {

@@ -64,11 +64,12 @@ impl EtcdFlags {
         let urls = self.node_urls()?;
         let own = self.advertised(&urls)?;
         let max_learners = self.value("max-learners")?.unwrap_or_default();
-        let path = self.value("data-dir")?.unwrap_or_else(|| format!("{}.etcd", self.text("name")));
-        let path = std::path::absolute(path).map_err(|why| self.invalid("data-dir", why))?;
+        let path = self.data_dir()?;
         let tls = self.tls(&urls, &path)?;
 
         let dir = EtcdDir::open(path)?;
+        // Data that is refused keeps its certificates.
+        dir.contents()?;
         if let Err(error) = issue_certificates(&urls, tls.validity, &dir.path, state) {
             // A node has to start on a full disk, too, if the certificates of its last start still work.
             if tls.credentials().is_err() {

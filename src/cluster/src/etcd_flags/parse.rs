@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write as _};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -179,8 +179,19 @@ impl EtcdFlags {
         Ok(flags)
     }
 
-    /// Returns the flags of a `file`, unless they would drop a protection that these flags name.
+    /// Returns the flags of a `file`, unless they would drop a protection or the data that these flags name.
     fn replaced_by(&self, mut file: Self) -> Result<Self> {
+        let has_data = |dir: &Path| dir.join("member").exists();
+        if let Some(named) = self.path("data-dir")?
+            && has_data(&named)
+            && !has_data(&file.data_dir()?)
+        {
+            let named = named.display();
+            return Err(Error::usage(format!(
+                "--config-file replaces --data-dir, so the data in {named} would be left behind"
+            ))
+            .hint("move the setting into the file"));
+        }
         for name in self.values.keys().filter(|name| *name != "config-file") {
             let is_named = Some(self.text(name)) != default_of(name);
             if lists(PROTECTIONS, name) && is_named && self.text(name) != file.text(name) {
@@ -274,6 +285,12 @@ impl EtcdFlags {
     pub(super) fn path(&self, name: &str) -> Result<Option<PathBuf>> {
         let path = self.value::<PathBuf>(name)?;
         path.map(|path| std::path::absolute(path).map_err(|why| self.invalid(name, why))).transpose()
+    }
+
+    /// The node's directory, as an absolute path.
+    pub(super) fn data_dir(&self) -> Result<PathBuf> {
+        let path = self.value("data-dir")?.unwrap_or_else(|| format!("{}.etcd", self.text("name")));
+        std::path::absolute(path).map_err(|why| self.invalid("data-dir", why))
     }
 
     pub(super) fn duration(&self, name: &str) -> Result<Option<Duration>> {

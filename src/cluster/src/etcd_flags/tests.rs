@@ -56,6 +56,20 @@ fn a_file_replaces_the_flags() {
 }
 
 #[test]
+fn a_file_does_not_replace_the_only_directory_with_data() {
+    let dir = tempfile::tempdir().unwrap();
+    let [file, named, listed] = ["etcd.yml", "named", "listed"].map(|name| dir.path().join(name));
+    std::fs::write(&file, format!("data-dir: {}\n", listed.display())).unwrap();
+    let args = [format!("--data-dir={}", named.display()), format!("--config-file={}", file.display())];
+    let data_dir = || EtcdFlags::parse(&args, std::iter::empty())?.data_dir();
+    assert_eq!(data_dir().unwrap(), listed);
+    std::fs::create_dir_all(named.join("member")).unwrap();
+    assert!(data_dir().unwrap_err().message.ends_with("would be left behind"));
+    std::fs::create_dir_all(listed.join("member")).unwrap();
+    assert_eq!(data_dir().unwrap(), listed);
+}
+
+#[test]
 fn each_url_has_its_own_scheme() {
     let line = "--auto-tls --listen-client-urls https://10.0.0.1:1,http://localhost:1,unix:///s,https://[::]:2,http://0.0.0.0:2";
     let tcp = |address: &str| ListenAddress::Tcp(address.to_owned());
