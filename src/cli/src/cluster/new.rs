@@ -231,17 +231,13 @@ fn create(context: &CliContext<'_>, args: &NewArgs) -> CliResult<Written> {
             Err(error) => Err(CliError::usage(format!("{}: {error}", file.display()))),
         }
     };
-    let mut security = args.pki.as_ref().map(read).transpose()?.unwrap_or_default();
-    let mut config = Draft::parse(
-        &format!("{head}\n{}\n{security}", args.with_endpoints(unsigned(&members))),
-        path,
-        Some(entry),
-    )?
-    .into_new();
-    if config.is_open_to_strangers() {
-        security.push_str(REQUIRE_CERTIFICATES);
-        config.client_tls = ClientPolicy::Certificate;
-    }
+    let parse = |security: &str| {
+        let text = format!("{head}\n{}\n{security}", args.with_endpoints(unsigned(&members)));
+        Draft::parse(&text, path, Some(entry)).map(Draft::into_new)
+    };
+    let security = args.pki.as_ref().map(read).transpose()?.unwrap_or_default();
+    let security = parse(&security)?.closed_to_strangers(security);
+    let config = parse(&security)?;
     check_directory(path)?;
     let dir = path.parent().unwrap_or(Path::new(""));
     if config.pki.is_none() {

@@ -52,12 +52,12 @@ fn add_cluster(metrics: &mut Metrics, info: &Info, status: &ClusterStatus) {
     );
     metrics.gauge(
         "consensusctl_cluster_available",
-        "Whether it is healthy or degraded",
+        "Whether the cluster is healthy or degraded",
         status.tolerates_more.is_some(),
     );
     metrics.gauge(
         "consensusctl_cluster_tolerates_more",
-        "How many more faults it tolerates",
+        "How many more faults the cluster tolerates",
         status.tolerates_more.unwrap_or(0),
     );
     let nodes = |is: &dyn Fn(&NodeInfo) -> bool| info.nodes.iter().filter(|node| is(node)).count() as u64;

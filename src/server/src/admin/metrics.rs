@@ -52,7 +52,7 @@ fn add_port(metrics: &mut Metrics, has_leader: bool, activity: &Activity) {
     );
     metrics.gauge(
         "etcd_debugging_mvcc_watcher_total",
-        "Watches",
+        "Open watches",
         Arc::strong_count(&activity.watches) as u64 - 1,
     );
     let methods = || activity.calls.0.values().map(|method| (labels_of(method), &**method));

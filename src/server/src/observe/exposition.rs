@@ -124,7 +124,7 @@ fn add_process(metrics: &mut Metrics) {
         metrics.registry.register("process_cpu_seconds", "Processor time", seconds);
     }
     if let Ok(Status { vmrss: Some(kib), .. }) = Status::from_file("/proc/self/status") {
-        metrics.gauge("process_resident_memory_bytes", "Memory", kib * 1024);
+        metrics.gauge("process_resident_memory_bytes", "Resident memory", kib * 1024);
     }
     if let Ok(open) = fs::read_dir("/proc/self/fd") {
         metrics.gauge("process_open_fds", "Open file descriptors", open.count() as u64);

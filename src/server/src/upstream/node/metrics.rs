@@ -95,7 +95,7 @@ fn add_etcd(metrics: &mut Metrics, node: &NodeStatus, pending: usize) {
             node.store_bytes,
         );
     }
-    metrics.gauge("etcd_server_quota_backend_bytes", "The most memory that they may need", node.quota_bytes);
+    metrics.gauge("etcd_server_quota_backend_bytes", "The quota of the store", node.quota_bytes);
 }
 
 fn add_own(metrics: &mut Metrics, node: &NodeStatus) {
@@ -135,7 +135,7 @@ fn add_own(metrics: &mut Metrics, node: &NodeStatus) {
     let messages = [("sent", links.messages_sent), ("received", links.messages_received)];
     metrics.counters("consensusctl_messages", "Messages between nodes", "direction", &messages);
     let bytes = [("sent", links.bytes_sent), ("received", links.bytes_received)];
-    metrics.counters("consensusctl_message_bytes", "Bytes in these messages", "direction", &bytes);
+    metrics.counters("consensusctl_message_bytes", "Bytes sent between nodes", "direction", &bytes);
     let dropped = [
         ("fault", links.dropped_by_fault),
         ("full_queue", links.dropped_by_full_queue),
