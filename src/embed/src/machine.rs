@@ -155,7 +155,9 @@ impl<M: StateMachine> AnyMachine for M {
         match encode(self) {
             Ok(state) if state.is_canonical => Ok(state.bytes),
             Ok(_) => {
-                Err("equal states are serialized in different orders: use std's maps and sets".to_owned())
+                let remedy = "use `BTreeMap` or `BTreeSet` for a hash collection that is not serialized as one, as with \
+                              `#[serde(into)]`";
+                Err(format!("equal states are serialized in different orders: {remedy}"))
             }
             Err(why) => Err(format!("the state does not read back as it was written: {why}")),
         }

@@ -202,6 +202,8 @@ impl core::StateMachine for Replicated {
     type Restore = ImageRestore;
 
     const SNAPSHOT_FORMAT: u32 = <Image as core::StateMachine>::SNAPSHOT_FORMAT;
+    /// Each digest encodes the whole state, and a user's machine is likelier to diverge than the store is.
+    const DIGEST_PERIOD_PER_COST: u32 = 8;
 
     fn encode_command(command: &Command) -> Bytes {
         command.to_bytes()

@@ -60,6 +60,10 @@ pub trait StateMachine: Clone + Debug + Default + Send + Sync + 'static {
     /// The version of the snapshot format, which nodes report in their status.
     const SNAPSHOT_FORMAT: u32;
 
+    /// The time between two digests of the consistency check, as a multiple of the time that one takes. By default,
+    /// hashing takes less than 1 % of one core.
+    const DIGEST_PERIOD_PER_COST: u32 = 128;
+
     /// Encodes a command into the bytes that [`apply`](Self::apply) receives.
     ///
     /// They must not begin with [`MembershipChange::COMMAND`](crate::MembershipChange::COMMAND), which marks a

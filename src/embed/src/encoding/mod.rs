@@ -12,6 +12,8 @@ mod tests;
 mod values;
 mod writer;
 
+use std::mem::discriminant;
+
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -95,14 +97,19 @@ fn encode_as<T: Serialize + DeserializeOwned>(value: &T, form: Form) -> Result<E
             order = Flattened::AsGiven;
         }
     }
-    let copy = read_back::<T>(&written, form, order)?;
+    check_depth(&written.bytes, MAX_DEPTH)?;
+    let value_read = read::<T>(&written.bytes, form.reader)?;
+    let copy = write(&value_read, form.writer, order)?;
     if copy.empty_options != written.empty_options {
         return Err("`Some(None)` or `Some(())` is read back as `None`: use an enum instead".to_owned());
+    }
+    if discriminant(&value_read) != discriminant(value) {
+        return Err("it is read back as another variant: give the enum a tag".to_owned());
     }
     let is_canonical = copy.bytes == written.bytes;
     if !is_canonical {
         // The same check as at every later reading.
-        complete(read::<T>(&written.bytes, form.reader)?, &written.bytes, form.reader)?;
+        complete(value_read, &written.bytes, form.reader)?;
         if !loss::differ_only_in_order(&written.bytes, &copy.bytes) {
             return Err("it is read back as another value".to_owned());
         }

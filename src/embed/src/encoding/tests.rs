@@ -356,3 +356,14 @@ fn values_of_each_size_are_skipped_exactly() {
         assert!(check_depth(&bytes[..bytes.len() - 1], 2).is_err());
     }
 }
+
+#[test]
+fn a_variant_that_reads_back_as_an_earlier_one_is_refused() {
+    values! {
+        #[serde(untagged)]
+        enum Payment { Deposit { amount: u64 }, Withdraw { amount: u64 } }
+    }
+    assert!(encode_call(&Payment::Deposit { amount: 5 }).is_ok());
+    let error = encode_call(&Payment::Withdraw { amount: 5 }).unwrap_err();
+    assert_eq!(error, "it is read back as another variant: give the enum a tag");
+}

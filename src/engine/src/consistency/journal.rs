@@ -2,8 +2,6 @@
 //!
 //! A replica that cannot write its results goes on, because its peers still check it.
 
-use std::path::PathBuf;
-
 use bytes::Bytes;
 use consensusctl_core::{Decode, Digest, Encode, Index, State, StateMachine};
 use consensusctl_wal::{DataDir, ResultsFile};
@@ -82,7 +80,6 @@ impl Journal {
     pub(super) fn open(dir: &DataDir, format: u32) -> (Self, ReplayCheck) {
         let (file, records) = ResultsFile::open(dir, format);
         let recorded = Recorded::of(records);
-        let path = file.path().clone();
         let journal = Self {
             file,
             state: None,
@@ -90,7 +87,7 @@ impl Journal {
             doubt: recorded.doubt,
             forgotten: recorded.after,
         };
-        (journal, ReplayCheck { recorded, path, passed: Index::ZERO })
+        (journal, ReplayCheck { recorded, passed: Index::ZERO })
     }
 
     pub(super) fn doubt(&self) -> Option<Index> {
@@ -150,24 +147,20 @@ impl Journal {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "this program would rewrite acknowledged history: the {} entry {index} of the log is not what the node has computed \
-     before. Start the node with the program that has written the log; or remove {} to accept the new results",
-    if *is_reply { "reply to" } else { "state after" },
-    file.display()
+     before. Start the node with the program that has written the log",
+    if *is_reply { "reply to" } else { "state after" }
 )]
 pub struct ReplayError {
     /// The first slot whose result is known to differ.
     pub index: Index,
     /// Whether a reply differs. Otherwise the state does, because of this slot or an earlier one.
     pub is_reply: bool,
-    /// The file with the earlier results.
-    pub file: PathBuf,
 }
 
 /// Compares the slots that a starting replica executes with their recorded results.
 #[derive(Debug)]
 pub(crate) struct ReplayCheck {
     recorded: Recorded,
-    path: PathBuf,
     /// The last slot that has had its recorded result.
     passed: Index,
 }
@@ -191,7 +184,7 @@ impl ReplayCheck {
             self.recorded = Recorded::default();
             return Ok(());
         }
-        let differs = |is_reply| Err(ReplayError { index, is_reply, file: self.path.clone() });
+        let differs = |is_reply| Err(ReplayError { index, is_reply });
         if recorded.replies != hash.replies {
             return differs(true);
         }

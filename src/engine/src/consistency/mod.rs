@@ -86,7 +86,7 @@ impl ConsistencyChecker {
             comparison: Comparison::new(dir.owner().node, fault_model),
             divergence: journal.doubt().map(|index| Divergence { index, is_certain: false }),
             journal,
-            pace: Pace::new(now),
+            pace: Pace::new(now, M::DIGEST_PERIOD_PER_COST),
             undecided_rounds: 0,
             is_damaged: false,
         };

@@ -16,9 +16,6 @@ use super::sampler::{SampleCurrent, SampleRequest};
 /// The shortest average time between two digests.
 const MIN_PERIOD: Duration = Duration::from_secs(1);
 
-/// The time between two digests, as a multiple of the time that one takes. So hashing takes less than 1 % of one core.
-const PERIOD_PER_COST: u32 = 128;
-
 /// The cost of a digest is the least of this many measurements, because a busy machine inflates single ones.
 const COST_SAMPLES: usize = 3;
 
@@ -27,6 +24,8 @@ const SCRUB_INTERVAL: Duration = Duration::from_hours(1);
 
 #[derive(Debug)]
 pub(super) struct Pace {
+    /// The time between two digests, as a multiple of the time that one takes.
+    period_per_cost: u32,
     /// How long the last digests took.
     costs: [Duration; COST_SAMPLES],
     last_digest: Time,
@@ -36,13 +35,19 @@ pub(super) struct Pace {
 }
 
 impl Pace {
-    pub(super) fn new(now: Time) -> Self {
-        Self { costs: Default::default(), last_digest: now, last_scrub: now, rounds: VecDeque::new() }
+    pub(super) fn new(now: Time, period_per_cost: u32) -> Self {
+        Self {
+            period_per_cost,
+            costs: Default::default(),
+            last_digest: now,
+            last_scrub: now,
+            rounds: VecDeque::new(),
+        }
     }
 
     fn period(&self) -> Duration {
         let cost = self.costs.into_iter().min().unwrap_or_default();
-        MIN_PERIOD.max(cost * PERIOD_PER_COST)
+        MIN_PERIOD.max(cost * self.period_per_cost)
     }
 
     pub(super) fn on_round(&mut self, now: Time, slots: u64) {

@@ -76,7 +76,8 @@ pub(crate) struct Sampler {
 }
 
 impl Sampler {
-    /// Hashes a slot that has just been applied.
+    /// Hashes a slot that has just been applied. It is not inlined, so that a profile shows what the check costs.
+    #[inline(never)]
     pub(crate) fn add_slot<M: StateMachine>(
         &mut self,
         slot: &Committed,

@@ -257,7 +257,7 @@ fn a_changed_program_is_refused_at_the_first_reply_or_the_last_state_that_differ
         let error = cluster.restart(0, 1).unwrap_err();
         assert_eq!((error.index, error.is_reply), (Index(index), is_visible));
         cluster.restart(0, 0).unwrap();
-        cluster.replicas[0].disk.remove(&error.file).unwrap();
+        cluster.replicas[0].disk.remove("/node/results".as_ref()).unwrap();
         cluster.restart(0, 1).unwrap();
     }
 }
@@ -320,4 +320,14 @@ fn the_stored_hashes_do_not_change() {
     cluster.deposit(100);
     let results = cluster.replicas[0].executor.take_results(SampleRequest::default());
     assert_eq!(results.slots, [SlotHash { commands: 2_145_071_471, replies: 2_221_593_674 }]);
+}
+
+#[test]
+fn a_state_machine_chooses_how_often_an_expensive_state_is_hashed() {
+    let hashed = Time::ZERO + Duration::from_millis(300);
+    for (period_per_cost, expected) in [(8, SampleCurrent::IfNewAndIdle), (128, SampleCurrent::Never)] {
+        let mut pace = Pace::new(Time::ZERO, period_per_cost);
+        (0..3).for_each(|_| pace.on_hashed(Time::ZERO, hashed));
+        assert_eq!(pace.request(hashed + Duration::from_secs(3)).current, expected);
+    }
 }

@@ -35,11 +35,6 @@ impl ResultsFile {
         (file, records)
     }
 
-    /// Where the file is.
-    pub fn path(&self) -> &PathBuf {
-        &self.path
-    }
-
     /// Reads the intact records. The next record is appended after these.
     pub fn read(&mut self) -> Vec<Bytes> {
         let mut rest = Bytes::from(read_file(&*self.disk, &self.path).unwrap_or_default());
