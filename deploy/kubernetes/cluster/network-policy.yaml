@@ -1,5 +1,5 @@
-# Nodes do not ask clients who they are: see docs/explanation/security.md. So only nodes, and pods with the label
-# `consensusctl-client: "true"`, can reach them. This needs a network plugin that enforces policies.
+# Only nodes, and pods with the label `consensusctl-client: "true"`, can reach the nodes. This needs a network plugin
+# that enforces policies.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

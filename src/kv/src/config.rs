@@ -37,7 +37,7 @@ pub struct StoreConfig {
     /// How many comparisons and operations of a transaction may examine a range of keys.
     pub max_scans: usize,
     /// The maximum number of keys that a transaction may examine, not counting its largest range. Other work
-    /// counts as keys, too: see `docs/reference/etcd-api.md`.
+    /// counts as keys, too: see `docs/reference/limits.md`.
     ///
     /// The default is roughly the number of keys that fit into a result of the maximum size.
     pub max_examined: usize,
