@@ -246,7 +246,12 @@ impl Remedy {
                  they run",
             )
             .then(site.recover(id)),
-            Self::RecoverAndDisarm => site.recover(id).then(site.command("kv alarm disarm --corrupt").option("--node", id)),
+            Self::RecoverAndDisarm => Fix::advise(
+                "if a node has run on an older copy of its data, this one may have the last copy of some writes, so save them \
+                 first with `cluster recover`; then",
+            )
+            .then(site.recover(id))
+            .then(site.command("kv alarm disarm --corrupt").option("--node", id)),
             Self::Replace => {
                 Fix::advise("check the proof with `evidence list`, and then").then(site.replace(id))
             }

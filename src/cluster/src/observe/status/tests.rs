@@ -225,6 +225,14 @@ fn with_adversaries(leader: u64, adversaries: &[u64], change: impl Fn(&mut [Samp
 }
 
 #[test]
+fn a_node_that_abstains_is_no_part_of_the_quorum_that_recovers_another() {
+    for abstains in [false, true] {
+        let status = with_adversaries(2, &[], |nodes| report(&mut nodes[0]).replica.abstains = abstains);
+        assert_eq!(status.has_quorum_without(NodeId(4)), !abstains);
+    }
+}
+
+#[test]
 fn an_adversary_uses_up_a_tolerated_fault_but_is_not_waited_for() {
     for (leader, adversary) in [(1, 4), (1, 1)] {
         let status = with_adversaries(leader, &[adversary], |_| {});

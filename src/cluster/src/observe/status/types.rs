@@ -205,9 +205,9 @@ impl ClusterStatus {
                 self.leader.is_some() || node.cut_off_from.iter().all(|peer| *peer == id)
             };
             **other != id
-                && self.node(**other).is_some_and(|node| {
-                    node.reachable && !node.needs_key() && node.quarantine().is_none() && is_connected(node)
-                })
+                && self
+                    .node(**other)
+                    .is_some_and(|node| node.reachable && !node.abstains() && is_connected(node))
         };
         voters.iter().filter(follows).count() as u64 >= entry.quorum(voters.len() as u64)
     }
@@ -354,6 +354,11 @@ impl ObservedNode {
     /// Whether the node reports that it needs a new signing key, because it has lost its record of what it signed.
     pub fn needs_key(&self) -> bool {
         self.replica().is_some_and(|replica| replica.needs_key)
+    }
+
+    /// Whether the node reports that it counts towards no quorum, for example because it has lost its data.
+    fn abstains(&self) -> bool {
+        self.replica().is_some_and(|replica| replica.abstains)
     }
 
     /// The storage fault that has put the node into quarantine, where it runs but takes no part in the protocol.
