@@ -3,6 +3,7 @@
 //! "The first start" in `docs/reference/etcd-flags.md` lists the cases.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 use consensusctl_core::{DataId, NodeId, Sha256};
 use consensusctl_engine::{Backup, Salvage};
@@ -234,8 +235,11 @@ impl EtcdFlags {
     /// Founds a cluster with the data in `--restore`.
     fn restore(&mut self, dir: &EtcdDir, urls: &NodeUrls, state: Option<&StateDir>) -> Result<Identity> {
         let node = self.as_founder(urls)?;
-        dir.note_restore()?;
-        let backup = read_backup(self.text("restore").as_ref(), |input| input)?;
+        let file = Path::new(self.text("restore"));
+        if file.exists() {
+            dir.note_restore()?;
+        }
+        let backup = read_backup(file, |input| input)?;
         let bump_revision = self.value::<u64>("bump-revision")?.map(|it| it.min(MAX_BUMP) as i64);
         if bump_revision.is_none() && node.identity.members.len() > 1 {
             // The members have no common time from which to derive it.
