@@ -103,9 +103,7 @@ fn encode_as<T: Serialize + DeserializeOwned>(value: &T, form: Form) -> Result<E
     if copy.empty_options != written.empty_options {
         return Err("`Some(None)` or `Some(())` is read back as `None`: use an enum instead".to_owned());
     }
-    if discriminant(&value_read) != discriminant(value) {
-        return Err("it is read back as another variant: give the enum a tag".to_owned());
-    }
+    let is_same_variant = discriminant(&value_read) == discriminant(value);
     let is_canonical = copy.bytes == written.bytes;
     if !is_canonical {
         // The same check as at every later reading.
@@ -113,6 +111,9 @@ fn encode_as<T: Serialize + DeserializeOwned>(value: &T, form: Form) -> Result<E
         if !loss::differ_only_in_order(&written.bytes, &copy.bytes) {
             return Err("it is read back as another value".to_owned());
         }
+    }
+    if !is_same_variant {
+        return Err("it is read back as another variant: give the enum a tag".to_owned());
     }
     if form.reader == Style::HumanReadable {
         written.bytes.insert(0, HUMAN_READABLE_MARK);

@@ -228,6 +228,8 @@ fn with_adversaries(leader: u64, adversaries: &[u64], change: impl Fn(&mut [Samp
 fn a_node_that_abstains_is_no_part_of_the_quorum_that_recovers_another() {
     for abstains in [false, true] {
         let status = with_adversaries(2, &[], |nodes| report(&mut nodes[0]).replica.abstains = abstains);
+        // The samples report no members.
+        let status = ClusterStatus { configuration: None, ..status };
         assert_eq!(status.has_quorum_without(NodeId(4)), !abstains);
     }
 }
