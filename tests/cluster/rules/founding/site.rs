@@ -196,7 +196,12 @@ impl Site {
         self.start(id);
         let log = self.host(id).join("log");
         if self.processes.contains_key(&id) {
-            let word = if self.way.is_ours() { "listens on" } else { "became follower" };
+            let word = match self.way {
+                // If etcd is killed earlier, its log may lack the only member.
+                Way::Grown(Program::Etcd) => "ready to serve",
+                Way::Static(Program::Etcd) => "became follower",
+                _ => "listens on",
+            };
             eventually("it has started", || fs::read_to_string(&log).ok()?.find(word));
         }
         self.stop(id);
