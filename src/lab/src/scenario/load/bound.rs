@@ -89,14 +89,11 @@ impl ScenarioClients {
                     continue;
                 }
                 let caller = self.caller_of(id, options.clone()).await?.uncounted();
-                let task = match kind {
-                    ClientKind::Reads => {
-                        self.spawn(Yielding { client: LinearizableReader { caller }, factor }, interval)
-                    }
-                    _ => {
-                        let client = BlindWriter(SharedKeyWriter::new(caller, self.seed));
-                        self.spawn(Yielding { client, factor }, interval)
-                    }
+                let task = if kind == ClientKind::Reads {
+                    self.spawn(Yielding { client: LinearizableReader { caller }, factor }, interval)
+                } else {
+                    let client = BlindWriter(SharedKeyWriter::new(caller, self.seed));
+                    self.spawn(Yielding { client, factor }, interval)
                 };
                 self.bound.running.insert((id, kind), task);
             }
