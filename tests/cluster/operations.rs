@@ -1,5 +1,5 @@
 //! Years in the life of a cluster on several hosts: new members, old data, new keys and certificates. Each host has
-//! only a copy of its own folder, and no rollback marker.
+//! only a copy of its own folder, and loses its rollback marker whenever its node stops.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -67,9 +67,17 @@ impl Hosts {
 
     fn start(&mut self, id: u64, more: &[&str]) {
         self.nodes.remove(&id);
+        let marker = self.path(id, "volatile-marker");
+        if marker.exists() {
+            fs::remove_file(&marker).unwrap();
+        }
+        let mut args = more.to_vec();
+        if !more.contains(&"--marker") {
+            args.extend(["--marker", marker.to_str().unwrap()]);
+        }
         self.nodes.insert(
             id,
-            Node::start(&self.lab, id, &self.path(id, "cluster.toml"), &self.path(id, "data"), more),
+            Node::start(&self.lab, id, &self.path(id, "cluster.toml"), &self.path(id, "data"), &args),
         );
     }
 

@@ -10,6 +10,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use consensusctl_core::{NodeId, SuggestedCommand};
+use nix::unistd::{AccessFlags, access};
 use serde::{Deserialize, Serialize};
 
 use crate::config::ClusterConfig;
@@ -64,6 +65,11 @@ impl FirstStart {
         Self { cluster_id: config.cluster_id, node, client_address, restore }
     }
 
+    /// The name of the record's file.
+    fn name(&self) -> String {
+        format!("node-{}-of-{:016x}", self.node, self.cluster_id)
+    }
+
     fn is_of_same_member(&self, other: &Self) -> bool {
         self.cluster_id == other.cluster_id && self.node == other.node
     }
@@ -77,6 +83,17 @@ impl FirstStarts {
     pub fn new<'a>(state: Option<&'a StateDir>, files: impl IntoIterator<Item = &'a Path>) -> Self {
         let places = files.into_iter().filter_map(Path::parent).chain(state.map(StateDir::path));
         Self { folders: places.map(|place| place.join(RECORDS_FOLDER)).collect() }
+    }
+
+    /// The rollback marker of a node that is given none: a file beside the node's record in the `state` directory.
+    ///
+    /// Its name has the cluster's id, so it never stands in the way of a cluster that starts over. Returns `None` if the
+    /// state directory cannot be written, as in many containers.
+    pub fn default_marker(state: &StateDir, config: &ClusterConfig, node: NodeId) -> Option<PathBuf> {
+        let folder = state.path().join(RECORDS_FOLDER);
+        create_private(&folder).ok()?;
+        access(&folder, AccessFlags::W_OK).ok()?;
+        Some(folder.join(FirstStart::new(config, node, None).name()).with_extension("marker"))
     }
 
     /// Checks that `node` may start with empty data as a member of a new cluster.
@@ -146,7 +163,7 @@ impl FirstStarts {
     /// Failures are only logged, because a read-only folder, as in a container, must not prevent the recovery of a
     /// cluster.
     fn write(&self, record: &FirstStart) {
-        let name = format!("node-{}-of-{:016x}", record.node, record.cluster_id);
+        let name = record.name();
         let text = serde_json::to_string(record).expect("a record has only numbers and strings");
         for folder in &self.folders {
             if let Err(error) = create_private(folder).and_then(|()| replace(&folder.join(&name), &text)) {

@@ -142,7 +142,8 @@ impl ClusterConfig {
         }
         let _ = write!(text, "\n[api]\n{}", toml::to_string(&self.api).unwrap_or_default());
         let _ = writeln!(text, "\n[client_tls]\nmode = {}", quoted(self.client_tls.name()));
-        if self.client_tls == ClientPolicy::Optional && !self.members.iter().all(MemberConfig::is_local) {
+        let is_exposed = !self.members.iter().all(MemberConfig::is_local);
+        if self.insecure || (self.client_tls == ClientPolicy::Optional && is_exposed) {
             text.push_str("insecure = true\n");
         }
         let members = self.members.iter().map(|member| ("member", member));
@@ -220,6 +221,7 @@ pub(super) fn parse(
     config.first_keys = KeyReader::new(entry).first_keys(&file.first_keys)?;
     config.checkpoint = file.checkpoint.as_ref().map(FileCheckpoint::parse).transpose()?;
     config.client_tls = client_policy(&file, &config.members)?;
+    config.insecure = file.client_tls.insecure;
     if let Some(pki) = &file.pki {
         let invalid = |why| ParseError { at: None, message: format!("[pki]: {why}"), hint: None };
         pki.check(config.members.iter().map(|member| member.id)).map_err(invalid)?;
@@ -297,8 +299,14 @@ fn client_policy(file: &ConfigFile, members: &[MemberConfig]) -> Result<ClientPo
 fn client_mode(section: &FileClientTls, members: &[MemberConfig]) -> Result<ClientPolicy, ParseError> {
     let exposed = members.iter().find(|member| !member.is_local());
     let Some(mode) = &section.mode else {
-        let needed = exposed.is_some() && !section.insecure;
-        return Ok(if needed { ClientPolicy::Required } else { ClientPolicy::Optional });
+        return Ok(if exposed.is_none() || section.insecure {
+            ClientPolicy::Optional
+        } else if members.iter().all(|member| super::is_local(&member.address)) {
+            // `cluster new` took this for a cluster on one machine, and so has not closed it.
+            ClientPolicy::Certificate
+        } else {
+            ClientPolicy::Required
+        });
     };
     let named = ClientPolicy::ALL.into_iter().find(|policy| policy.name() == mode.get_ref());
     let policy = named.ok_or_else(|| {

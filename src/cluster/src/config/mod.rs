@@ -170,6 +170,8 @@ pub struct ClusterConfig {
     pub checkpoint: Option<TrustedCheckpoint>,
     /// Which clients the nodes accept.
     pub client_tls: ClientPolicy,
+    /// Whether the operator accepts clients without TLS on other hosts.
+    pub insecure: bool,
     /// Where certificates come from, if not from the cluster's own CA.
     pub pki: Option<Box<Pki>>,
     /// The limits of etcd's API.
@@ -210,6 +212,11 @@ impl ClusterConfig {
         }
     }
 
+    /// Whether a node may listen at these comma-separated addresses, which the file does not name.
+    pub fn may_listen_at(&self, addresses: &str) -> bool {
+        self.client_tls != ClientPolicy::Optional || self.insecure || addresses.split(',').all(is_local)
+    }
+
     /// A new cluster with the protocol's defaults.
     pub fn defaults(protocol: &'static Entry) -> Self {
         Self {
@@ -224,6 +231,7 @@ impl ClusterConfig {
             first_keys: BTreeMap::new(),
             checkpoint: None,
             client_tls: ClientPolicy::default(),
+            insecure: false,
             pki: None,
             api: ApiSettings::default(),
             request_timeout: REQUEST_TIMEOUT,

@@ -198,6 +198,9 @@ pub(crate) trait Upstream: Send + Sync {
     /// Whether the certificate of a member or of the operator allows `action` without a login.
     fn is_open_to(&self, subject: Subject, action: &Action) -> bool;
 
+    /// Whether `subject` is a node that does not belong to the cluster, such as a removed member.
+    fn is_outsider(&self, subject: Subject) -> bool;
+
     /// The identity under which this server acts for the holder of a client certificate with this name.
     fn identity_of_certificate(&self, name: String) -> UserIdentity;
 

@@ -50,7 +50,8 @@ pub(crate) struct NodeArgs {
     #[arg(long, value_name = "ADDRESS", value_parser = parse::listen_address)]
     metrics_listen: Option<String>,
     /// The rollback marker: a file outside the data directory in which the node records its durable position. If the
-    /// directory is replaced with an older copy, the node detects this and catches up before it votes again
+    /// directory is replaced with an older copy, the node detects this and catches up before it votes again [default: a
+    /// file in the state directory]
     #[arg(long, value_name = "FILE")]
     marker: Option<PathBuf>,
     /// Allow faults to be injected into the node
@@ -188,6 +189,12 @@ pub(crate) async fn run(context: &mut CliContext<'_>, args: NodeArgs) -> CliResu
     }
     let target = args.files.locate(context, &config, &file)?;
     let malicious = attack(&args, &config, target.id)?;
+    if let Some(address) = args.listen.as_ref().filter(|address| !config.may_listen_at(address)) {
+        return Err(CliError::usage(format!(
+            "the cluster is set up for this machine alone, so anyone who reaches {address} could use the store"
+        ))
+        .hint("set `listen` in the member's section instead, which makes clients show a certificate"));
+    }
     let load = || -> CliResult<ClusterConfig> {
         let mut config = ClusterConfig::load(&file)?;
         config.log.file = config.log.file.map(|file| for_node(&file, target.id));
@@ -213,7 +220,10 @@ pub(crate) async fn run(context: &mut CliContext<'_>, args: NodeArgs) -> CliResu
         id,
         create: create.map(|id| id.0),
         data_dir,
-        marker: args.marker.clone(),
+        marker: args
+            .marker
+            .clone()
+            .or_else(|| FirstStarts::default_marker(context.state().ok()?, &config, id)),
         laboratory: args.laboratory,
         certificate,
         key_file,

@@ -218,6 +218,10 @@ impl Upstream for GatewayUpstream {
         false
     }
 
+    fn is_outsider(&self, _subject: Subject) -> bool {
+        false
+    }
+
     fn identity_of_certificate(&self, name: String) -> UserIdentity {
         let client = self.forwarder.config.certified.clone();
         UserIdentity { credential: Credential::Certificate(name), client, is_read_only: false }

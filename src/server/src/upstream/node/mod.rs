@@ -198,6 +198,15 @@ impl Upstream for NodeUpstream {
         }
     }
 
+    fn is_outsider(&self, subject: Subject) -> bool {
+        let Subject::Node(id) = subject else { return false };
+        // Under etcd's flags, a certificate names no member, and clients may have theirs from the same CA.
+        if self.has_etcd_flags() {
+            return false;
+        }
+        self.node.configuration().get(id).is_none()
+    }
+
     fn identity_of_certificate(&self, name: String) -> UserIdentity {
         UserIdentity { credential: Credential::Certificate(name), client: None, is_read_only: false }
     }
