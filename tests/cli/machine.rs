@@ -315,7 +315,8 @@ fn a_warning_says_that_other_hosts_can_reach_the_cluster() {
     let lab = Lab::new(3, Mode::InProcess);
     let port = lab.ports[0];
     let file = format!(
-        "name = \"lab\"\n[[member]]\nid = 1\naddress = \"127.0.0.1:{port}\"\nlisten = \"0.0.0.0:{port}\"\n"
+        "name = \"lab\"\n[[member]]\nid = 1\naddress = \"127.0.0.1:{port}\"\nlisten = \"0.0.0.0:{port}\"\n\
+         [client_tls]\nmode = \"required\"\n"
     );
     std::fs::write(lab.config(), &file).unwrap();
     let up = lab.start().ok();

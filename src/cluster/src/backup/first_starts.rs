@@ -87,13 +87,13 @@ impl FirstStarts {
 
     /// The rollback marker of a node that is given none: a file beside the node's record in the `state` directory.
     ///
-    /// Its name has the cluster's id, so it never stands in the way of a cluster that starts over. Returns `None` if the
-    /// state directory cannot be written, as in many containers.
+    /// Its name has the cluster's id, so it never stands in the way of a cluster that starts over. Returns `None` if there is
+    /// no marker yet, and the state directory cannot be written, as in many containers.
     pub fn default_marker(state: &StateDir, config: &ClusterConfig, node: NodeId) -> Option<PathBuf> {
         let folder = state.path().join(RECORDS_FOLDER);
-        create_private(&folder).ok()?;
-        access(&folder, AccessFlags::W_OK).ok()?;
-        Some(folder.join(FirstStart::new(config, node, None).name()).with_extension("marker"))
+        let marker = folder.join(FirstStart::new(config, node, None).name()).with_extension("marker");
+        let is_writable = create_private(&folder).is_ok() && access(&folder, AccessFlags::W_OK).is_ok();
+        (is_writable || marker.exists()).then_some(marker)
     }
 
     /// Checks that `node` may start with empty data as a member of a new cluster.

@@ -20,8 +20,9 @@ impl SharedService {
     /// The caller's identity. Refuses a caller without a login while auth is known to be enabled.
     pub(crate) async fn identify(&self, caller: &Caller) -> Result<UserIdentity, Status> {
         if let Some(subject) = caller.subject.filter(|subject| self.upstream.is_outsider(*subject)) {
-            return Err(Status::unauthenticated(format!(
-                "this is the certificate of {subject}, which is not a member: use a client's certificate"
+            return Err(Status::permission_denied(format!(
+                "{}: this is the certificate of {subject}, which is no member",
+                KvError::PermissionDenied
             )));
         }
         self.authenticator.identify(&caller.claim, caller.flow.as_ref()).await.inspect_err(|refusal| {

@@ -29,6 +29,11 @@ fn a_revocation_belongs_to_the_cluster_on_pbft() {
 }
 
 #[test]
+fn the_certificate_of_a_removed_replica_admits_no_client_with_a_key() {
+    follow("pbft", include_str!("removed_replica.txt"));
+}
+
+#[test]
 fn an_external_pki_admits_only_listed_clients_that_no_node_has_revoked() {
     follow("raft", include_str!("pki.txt"));
 }

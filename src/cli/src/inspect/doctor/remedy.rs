@@ -209,7 +209,7 @@ impl Remedy {
             Self::RescueDisks => site.rescue_disks(layout),
 
             Self::SaveLostWrites => Fix::advise(
-                "if `status` names a node that keeps committed entries, save them with `cluster recover --from` before \
+                "if `status` names a node that keeps committed entries, save them with `cluster recover` before \
                  you run `member recover` for it; then, to accept the loss",
             )
             .then(site.command("kv alarm disarm --corrupt")),

@@ -87,6 +87,14 @@ impl<P: Wire> SharedLinks<P> {
             }
             return Ok(StreamOrigin::Peer(self.peers.add(id)));
         }
+        if let Some(Subject::Node(holder)) = proved
+            && holder != me
+            && (self.peers.get(holder).is_none() || self.peers.is_removed(holder))
+        {
+            return Err(refuse(&format!(
+                "the client has the certificate of node {holder}, which is no member"
+            )));
+        }
         if self.clients.knows(id) {
             return Ok(StreamOrigin::Client(ClientProcess { id, instance: introduction.instance }));
         }
