@@ -87,4 +87,4 @@ pub use quorum::{
     CheckpointStore, DEFAULT_RETRY_INTERVAL, EquivocatingClient, QuorumConfig, VARIANT_A, VARIANT_B,
 };
 pub use store::Client;
-pub use watch::{Watch, WatchEnd};
+pub use watch::{Watch, WatchEnd, WatchScope};

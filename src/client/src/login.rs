@@ -112,7 +112,14 @@ pub async fn sign_token(
             KeyDerivation::Bcrypt { cost } => key_of_bcrypt_password(password, salt, cost)
                 .unwrap_or_else(|| SecretKey::from_seed(Scheme::Ed25519, rand::random())),
         };
-        Token::lasting(lifetime, name, &key, validity, unix_seconds(), rand::random())
+        Token::lasting(
+            lifetime,
+            name,
+            &key,
+            validity,
+            unix_seconds(),
+            Token::seed_naming(&salt, rand::random()),
+        )
     };
     tokio::task::spawn_blocking(sign).await.expect("the runtime is running")
 }

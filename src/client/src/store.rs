@@ -24,7 +24,7 @@ use crate::login::{Login, sign_token};
 use crate::options::{Consistency, Options, User};
 use crate::proto::{MAX_BATCH_COMMANDS, Reason, ResultLimit};
 use crate::quorum::{QuorumClient, QuorumConfig};
-use crate::watch::Watch;
+use crate::watch::{Watch, WatchScope};
 
 /// How often a client that has logged in gets a new token: long before the old one expires.
 const RELOGIN_INTERVAL: Duration = Duration::from_hours(1);
@@ -342,9 +342,14 @@ impl Client {
     /// The watch survives node failures, and waits while no node responds. On a PBFT cluster, the watch ends with an
     /// error once the client is dropped, because only the client follows membership changes.
     pub fn watch(&self, keys: &KeyRange, from: i64) -> Watch {
+        self.watch_scope(WatchScope::of(keys.clone()), from)
+    }
+
+    /// Like [`watch`](Self::watch), with a choice of what the watch returns and holds.
+    pub fn watch_scope(&self, scope: WatchScope, from: i64) -> Watch {
         match &*self.0 {
-            ClientKind::AnyNode(nodes) => nodes.watch(keys, from),
-            ClientKind::QuorumClient(quorum) => quorum.watch(keys, from),
+            ClientKind::AnyNode(nodes) => nodes.watch(scope, from),
+            ClientKind::QuorumClient(quorum) => quorum.watch(scope, from),
         }
     }
 

@@ -44,7 +44,7 @@ const MAX_BACKLOG_BYTES: usize = 8 << 20;
 /// with its previous value.
 const MAX_RESPONSE_BYTES: usize = 24 << 20;
 
-/// The limit for the changes of one revision, in bytes.
+/// The default limit for the changes of one revision, in bytes.
 const MAX_REVISION_BYTES: usize = 256 << 20;
 
 /// How long a node may leave a request for progress unanswered, or stay at an old revision, before the node counts as
@@ -63,6 +63,25 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// One item of a watch: the next batch of changes, or the reason why the watch has ended.
 pub(crate) type WatchReport = Result<Changes, WatchEnd>;
+
+/// What a watch returns, and how much memory that may take.
+#[derive(Clone, Debug)]
+pub struct WatchScope {
+    /// The key or range that is watched.
+    pub keys: KeyRange,
+    /// Whether each change comes with the previous key-value pair.
+    pub prev_kv: bool,
+    /// The watch ends with [`WatchEnd::TooLarge`] at a revision with more changes than this, in bytes. Under BFT, the
+    /// watch holds a revision once for each replica.
+    pub max_revision_bytes: usize,
+}
+
+impl WatchScope {
+    /// All that there is to know about the changes of `keys`, with revisions of up to 256 MiB.
+    pub fn of(keys: KeyRange) -> Self {
+        Self { keys, prev_kv: true, max_revision_bytes: MAX_REVISION_BYTES }
+    }
+}
 
 /// The highest revision in the responses that a client has accepted. Clones share it.
 #[derive(Clone, Debug, Default)]
@@ -84,8 +103,8 @@ pub enum WatchEnd {
     /// Changes that the watch has not returned yet were compacted.
     #[error(transparent)]
     Compacted(#[from] Compacted),
-    /// The changes of a single revision exceed the size limit, `MAX_REVISION_BYTES`.
-    #[error("revision {revision} has more than {} MiB of changes: continue after it", MAX_REVISION_BYTES >> 20)]
+    /// The changes of a single revision exceed [`WatchScope::max_revision_bytes`].
+    #[error("revision {revision} has more changes than this watch may hold: continue after it")]
     TooLarge {
         /// The revision whose changes were too large for the watch to return.
         revision: i64,
@@ -128,20 +147,20 @@ impl Watch {
     }
 }
 
-/// Watches `keys` from revision `from` on, and sends their changes to `reports`.
+/// Watches the keys of `scope` from revision `from` on, and sends their changes to `reports`.
 ///
 /// Moves on to the next of `endpoints` if the current node fails, or if it stays behind `seen`, the revision that the
 /// client has already seen. Returns when the receiver of `reports` is dropped, or when a node refuses the watch.
 pub(crate) async fn follow(
     endpoints: impl Iterator<Item = Endpoint>,
-    keys: KeyRange,
+    scope: WatchScope,
     mut from: i64,
     seen: SeenRevision,
     budget: WatchBudget,
     reports: mpsc::Sender<WatchReport>,
 ) {
     for endpoint in endpoints {
-        let Err(ended) = try_to_follow(&endpoint, &keys, &mut from, &seen, &budget, &reports).await;
+        let Err(ended) = try_to_follow(&endpoint, &scope, &mut from, &seen, &budget, &reports).await;
         let end = match ended {
             Ended::Everywhere(end) => end,
             Ended::Here(why) if why.code() == Code::Unimplemented => {
@@ -180,7 +199,7 @@ impl From<Status> for Ended {
 
 async fn try_to_follow(
     endpoint: &Endpoint,
-    keys: &KeyRange,
+    scope: &WatchScope,
     from: &mut i64,
     seen: &SeenRevision,
     budget: &WatchBudget,
@@ -188,10 +207,10 @@ async fn try_to_follow(
 ) -> Result<Infallible, Ended> {
     let (requests, stream) = mpsc::channel(2);
     let create = pb::WatchCreateRequest {
-        key: keys.key.clone(),
-        range_end: keys.range_end.clone(),
+        key: scope.keys.key.clone(),
+        range_end: scope.keys.range_end.clone(),
         start_revision: *from,
-        prev_kv: true,
+        prev_kv: scope.prev_kv,
         fragment: true,
         ..Default::default()
     };
@@ -206,14 +225,14 @@ async fn try_to_follow(
     // With a fixed limit, a fast replica would have to begin a large revision again and again.
     let has_room = move |bytes| bytes <= MAX_BACKLOG_BYTES || bytes <= sizes.confirmed_peak() / 2;
     let (responses, ahead) = MessageReader::take(&extensions, has_room);
-    ahead.during(report_changes(endpoint, &requests, responses, from, seen, budget, reports)).await
+    ahead.during(report_changes(endpoint, (&requests, responses), scope, from, seen, budget, reports)).await
 }
 
 /// Reads the responses of an open watch stream, and forwards their changes to the watch's caller.
 async fn report_changes(
     endpoint: &Endpoint,
-    requests: &mpsc::Sender<pb::WatchRequest>,
-    mut responses: MessageReader,
+    (requests, mut responses): (&mpsc::Sender<pb::WatchRequest>, MessageReader),
+    scope: &WatchScope,
     from: &mut i64,
     seen: &SeenRevision,
     budget: &WatchBudget,
@@ -252,7 +271,7 @@ async fn report_changes(
             *from = through.saturating_add(1);
             reports.send(Ok(Changes { through, changes })).await.map_err(|_| Ended::Dropped)?;
         }
-        if rest_bytes > MAX_REVISION_BYTES {
+        if rest_bytes > scope.max_revision_bytes {
             return Err(Ended::Everywhere(WatchEnd::TooLarge { revision: last }));
         }
         if !stays_behind {

@@ -38,7 +38,7 @@
 //! | [`Freshness`], [`WatchAccess`] | which state may decide what a caller can do, and when a stream is checked again |
 //! | [`Restoration`] | with which state and revision a restored cluster begins |
 //! | [`PagedRead`] | how the pages of a large range are read, and which failed page is read again |
-//! | [`WatchLoop`] | when a stream of watches sends, waits, wakes up, advances and ends |
+//! | [`WatchLoop`] | when a stream of watches sends, waits, advances and ends |
 //! | [`LeaseKeeper`] | when a member votes to end a lease |
 //! | [`LeaseTimePoll`] | how much time a lease has left |
 //! | [`AvailabilityJudge`], [`Availability`] | whether a server keeps up, and which calls it refuses or ends; the simulator does not run them |

@@ -55,8 +55,9 @@ impl WatchLoop {
         Self { watches: Watches::new(limits), access: WatchAccess::new(events), stage }
     }
 
-    /// Returns the next step. Calls `latest` if the step needs the events that the server has published by now.
-    pub fn step(&mut self, latest: impl FnOnce() -> EventBuffer) -> WatchStep {
+    /// Returns the next step. Calls `latest` if the step needs the events that the server has published by now. That
+    /// function first lets the watches [skip](Watches::skip) the revisions that do not concern them.
+    pub fn step(&mut self, latest: impl FnOnce(&mut Watches) -> EventBuffer) -> WatchStep {
         if matches!(self.stage, Stage::Sending { .. })
             && let Some(response) = self.watches.next_response()
         {
@@ -64,7 +65,7 @@ impl WatchLoop {
         }
         let events = match std::mem::replace(&mut self.stage, Stage::Waiting) {
             Stage::Sending { has_more: false } => return WatchStep::Wait,
-            Stage::Sending { has_more: true } | Stage::Waiting => latest(),
+            Stage::Sending { has_more: true } | Stage::Waiting => latest(&mut self.watches),
             Stage::Authorizing(_, events) | Stage::Authorized(events) => events,
         };
         if self.watches.are_ahead_of(&events) {
@@ -89,27 +90,9 @@ impl WatchLoop {
         }
     }
 
-    /// Puts off the check of a [`WatchStep::Authorize`], and frees the events that wait for the check. The next step asks
-    /// again, with the latest events.
-    pub fn postpone_check(&mut self) {
-        if matches!(self.stage, Stage::Authorizing(..)) {
-            self.stage = Stage::Waiting;
-        }
-    }
-
     /// Records that a new watch has passed the `check` from [`WatchAccess::before_creating`].
     pub fn on_admitted(&mut self, check: &WatchCheck) {
         self.access.on_created(check);
-    }
-
-    /// Moves the `watches` of a waiting stream past newly published `events`, if the events do not concern the stream.
-    /// Returns `false` if the stream must wake up instead.
-    ///
-    /// `permissions` is the [count of permission changes](EventBuffer::permissions) before the new events.
-    pub fn sleep_through(watches: &mut Watches, events: &EventBuffer, permissions: u64) -> bool {
-        let sleeps = events.permissions() == permissions && watches.skip(events);
-        probe!("a stream sleeps through changes of other keys", if sleeps);
-        sleeps
     }
 
     /// Whether the watches would advance to `events` without a check of the client's permissions.
@@ -129,14 +112,14 @@ mod tests {
         let mut events = EventBuffer::new(100);
         let mut stream = WatchLoop::new(WatchLimits::default(), &events);
         let admission = WatchAccess::before_creating(KeyRange::default(), &events);
-        assert!(matches!(stream.step(|| events.clone()), WatchStep::Wait));
-        assert!(WatchLoop::sleep_through(&mut stream.watches, &events, 0));
+        assert!(matches!(stream.step(|_| events.clone()), WatchStep::Wait));
         events.push(Update::Permissions);
-        assert!(!WatchLoop::sleep_through(&mut stream.watches, &events, 0));
-        assert!(matches!(stream.step(|| events.clone()), WatchStep::Authorize(_)));
-        stream.postpone_check();
+        assert!(matches!(stream.step(|_| events.clone()), WatchStep::Authorize(_)));
+        stream.on_authorized();
+        assert!(matches!(stream.step(|_| events.clone()), WatchStep::Advanced { .. }));
+        assert!(matches!(stream.step(|_| events.clone()), WatchStep::Wait));
         events.push(Update::Permissions);
-        assert!(matches!(stream.step(|| events.clone()), WatchStep::Authorize(_)));
+        assert!(matches!(stream.step(|_| events.clone()), WatchStep::Authorize(_)));
         stream.on_authorized();
         assert!(stream.is_authorized(&events));
         stream.on_admitted(&admission);

@@ -117,6 +117,7 @@ mod snapshot;
 mod store;
 mod types;
 mod watch;
+mod work;
 
 pub use auth::{Auth, UserAccount};
 pub use codec::MAX_TXN_DEPTH;
@@ -138,7 +139,7 @@ pub use types::auth::{
     Access, Action, AuthOp, AuthResult, AuthStatus, BACKUP_ROLE, Challenge, KeyDerivation, MAX_AUTH_BYTES,
     Password, Permission, ROOT, StoredPassword, Validity,
 };
-pub use types::changes::{Change, Changes, Compacted};
+pub use types::changes::{Change, Changes, Compacted, MissedChanges, RevisionPart};
 pub use types::error::{ErrorClass, KvError};
 pub use types::interval::KeyRange;
 pub use types::payload::{Credential, Maintenance, Payload, Read};
@@ -151,6 +152,8 @@ pub use watch::event_buffer::{EventBuffer, Update};
 pub use watch::feed::ChangeFeed;
 pub use watch::response::{CatchUpRead, WatchError, WatchRequest, WatchResponse, WatchResponseKind};
 pub use watch::stream::{WATCH_RESPONSE_BYTES, WatchLimits, Watches};
+pub use watch::subscribers::{QuietRevisions, SubscriberId, Subscribers};
+pub use work::{SCAN_UNITS, UNCOUNTED, count_request, expensive_work};
 
 #[cfg(test)]
 mod tests;

@@ -11,6 +11,7 @@ use consensusctl_core::{
 use crate::mvcc::bucket::BucketSlot;
 use crate::snapshot::restore::Restore;
 use crate::snapshot::{FORMAT, StoreSnapshot};
+use crate::work::may_be_slow;
 use crate::{Payload, Read, Reply, Response, Store};
 
 /// For how many slots a snapshot that is pinned for a download stays in memory, unless it is replaced earlier.
@@ -83,6 +84,10 @@ impl StateMachine for Store {
 
     fn is_slow(read: &Read) -> bool {
         !read.op.reads_one_key() && !read.op.only_counts()
+    }
+
+    fn is_slow_command(bytes: &Bytes) -> bool {
+        matches!(Payload::from_bytes(bytes.clone()), Ok(Payload::Client(_, command)) if may_be_slow(&command.op))
     }
 
     fn has_background_work(&self) -> bool {

@@ -14,7 +14,9 @@ use crate::hash::{Domain, Hasher};
 use crate::maintenance::alarm::Alarms;
 use crate::maintenance::quota::{Quota, exceeds};
 use crate::maintenance::votes::{Vote, Votes};
+use crate::mvcc::changes::ReadLimits;
 use crate::mvcc::effort::Effort;
+use crate::mvcc::version::Moment;
 use crate::mvcc::{Mvcc, Sweep};
 use crate::session::{Admission, Sessions};
 use crate::snapshot::StoreSnapshot;
@@ -23,10 +25,10 @@ use crate::types::response::Budget;
 use crate::types::token::DelegationVerifier;
 use crate::types::validate::check;
 use crate::{
-    Alarm, AlarmKind, AlarmOp, AlarmResponse, AuthOp, AuthResponse, AuthResult, AuthStatus, Changes, Command,
-    Compacted, Credential, KeyValue, KvError, Leases, Maintenance, MembershipResponse, Op,
-    OpenSessionResponse, Payload, PinSnapshotResponse, RangeRequest, RangeResponse, Read, Reply, Response,
-    Setting, SettingChange, Settings, StoreConfig, Validity,
+    Alarm, AlarmKind, AlarmOp, AlarmResponse, AuthOp, AuthResponse, AuthResult, AuthStatus, CatchUpRead,
+    Changes, Command, Compacted, Credential, KeyValue, KvError, Leases, Maintenance, MembershipResponse,
+    MissedChanges, Op, OpenSessionResponse, Payload, PinSnapshotResponse, RangeRequest, RangeResponse, Read,
+    Reply, Response, RevisionPart, Setting, SettingChange, Settings, StoreConfig, Validity,
 };
 
 /// The alarm of a store that has reached its quota.
@@ -526,7 +528,30 @@ impl Store {
     /// The changes of the selected keys from revision `from` on, up to about `max_bytes`. The result
     /// [tells](Changes::through) where to continue.
     pub fn changes(&self, keys: &KeyRange, from: i64, max_bytes: usize) -> Result<Changes, Compacted> {
-        self.mvcc.changes(keys, from, max_bytes, self.config.max_visited_changes())
+        self.mvcc.changes(keys, from, self.read_limits(max_bytes))
+    }
+
+    /// Like [`changes`](Self::changes), but ends before a revision that alone has more than `max_bytes`.
+    pub fn missed_changes(&self, read: &CatchUpRead, max_bytes: usize) -> Result<MissedChanges, Compacted> {
+        let limits = ReadLimits { revision_bytes: max_bytes, ..self.read_limits(max_bytes) };
+        let changes = self.mvcc.changes(&read.keys, read.from, limits)?;
+        let is_stuck = changes.through < read.from && read.from <= self.revision();
+        Ok(if is_stuck { MissedChanges::LargeRevision } else { MissedChanges::Changes(changes) })
+    }
+
+    /// The changes of the selected keys in one `revision`, from the write at `position` on, up to about `max_bytes`.
+    pub fn revision_part(
+        &self,
+        keys: &KeyRange,
+        revision: i64,
+        position: u32,
+        max_bytes: usize,
+    ) -> Result<RevisionPart, Compacted> {
+        self.mvcc.revision_part(keys, Moment { revision, sub: position }, self.read_limits(max_bytes))
+    }
+
+    fn read_limits(&self, bytes: usize) -> ReadLimits {
+        ReadLimits { bytes, visited: self.config.max_visited_changes(), revision_bytes: usize::MAX }
     }
 
     /// Returns the reply that executing `op` would produce, without changing the store.

@@ -35,6 +35,7 @@ use crate::runtime::counters::NodeCounters;
 use crate::runtime::quarantine::Quarantine;
 use crate::runtime::transfers::TransferMeter;
 use crate::tasks::rollback_markers::SharedCommits;
+use crate::work_share::WorkShare;
 
 /// How many inputs of one kind the core task processes in one iteration of its loop. This limits how long inputs of
 /// other kinds wait.
@@ -77,6 +78,7 @@ pub(crate) struct Work<M: StateMachine> {
 pub(crate) struct Core<P: Wire, M: StateMachine> {
     pub(crate) sequencer: Sequencer<P, M>,
     pub(crate) batch_loop: CoreLoop<P, M, Responder<M::Reply>, MessageId>,
+    pub(crate) work_share: WorkShare<Received<P::Message>>,
     pub(crate) work: Work<M>,
     pub(crate) applied: QuietProgress,
     pub(crate) links: Links<P>,
@@ -226,6 +228,9 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
     /// Passes a batch of inputs through the core loop, and then answers the batch's control requests.
     fn process(&mut self, batch: &mut InputBatch<P, M>) {
         for report in batch.reports.drain(..) {
+            if let Event::Input(Input::Applied { index, .. }) = &report {
+                self.work_share.on_applied(*index);
+            }
             self.batch_loop.push_report(report);
         }
         if let Some(index) = self.applied.take() {
@@ -237,9 +242,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         for (from, count) in batch.refused.drain(..) {
             self.batch_loop.push_refused(from, count);
         }
-        for Received { from, id, message } in batch.messages.drain(..) {
-            self.batch_loop.push_message(from, message, id);
-        }
+        self.push_messages(batch);
         let controls = self.push_requests(batch);
         loop {
             let now = self.clock.now();
@@ -248,6 +251,20 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         }
         for request in controls {
             self.answer_control(request);
+        }
+    }
+
+    /// Passes the messages of a batch to the core loop. Slow requests wait until their origin has its turn.
+    fn push_messages(&mut self, batch: &mut InputBatch<P, M>) {
+        let now = self.clock.now();
+        for received in batch.messages.drain(..) {
+            let commands = P::requested_commands(received.from, received.message.get());
+            if let Some(Received { from, id, message }) = self.work_share.offer(now, &commands, received) {
+                self.batch_loop.push_message(from, message, id);
+            }
+        }
+        for Received { from, id, message } in self.work_share.release(now) {
+            self.batch_loop.push_message(from, message, id);
         }
     }
 
@@ -460,6 +477,11 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
             CoreOutput::Apply(work, replies) => {
                 if let ExecutorWork::Commit(slots) = &work {
                     self.commits.lock().on_commit(origin, self.sequencer.protocol(), slots);
+                    if P::FAULT_MODEL == FaultModel::Byzantine {
+                        for slot in slots {
+                            self.work_share.on_committed(slot);
+                        }
+                    }
                 }
                 are_running &= apply.send(ToApply::Work { work, replies }).is_ok();
             }

@@ -1,7 +1,7 @@
 //! [`Handle`]: the interface of a running node for requests, status and fault injection.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
@@ -85,6 +85,7 @@ pub(crate) struct Parts<M: StateMachine> {
     pub(crate) quarantine: Arc<Quarantine>,
     pub(crate) consistency: Arc<Consistency>,
     pub(crate) marker_fault: watch::Receiver<Option<StorageFault>>,
+    pub(crate) epoch: Arc<AtomicU64>,
 }
 
 impl<M: StateMachine> Handle<M> {
@@ -132,6 +133,11 @@ impl<M: StateMachine> Handle<M> {
     /// The incarnation of the node, which grows with every start.
     pub fn incarnation(&self) -> u64 {
         self.shared.parts.ids.incarnation
+    }
+
+    /// The replica's epoch, as its replies name it.
+    pub fn epoch(&self) -> u64 {
+        self.shared.parts.epoch.load(Ordering::Relaxed)
     }
 
     /// The faults that the node's protocol tolerates.

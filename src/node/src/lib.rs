@@ -77,6 +77,7 @@ mod reply;
 mod runtime;
 mod shell;
 mod tasks;
+mod work_share;
 
 /// The log target for messages between replicas: one line for each message, from level `debug` on.
 const MESSAGES: &str = "consensusctl::messages";

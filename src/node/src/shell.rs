@@ -38,6 +38,7 @@ use crate::runtime::transfers::TransferMeter;
 use crate::tasks::rollback_markers::{
     OwnMarkerFile, SharedCommits, ToMarkers, await_founding, run_markers, share_handshake, watch_incarnation,
 };
+use crate::work_share::WorkShare;
 
 /// How many messages of each peer and client may wait for the core. At this limit, the sender's links are not read.
 const INBOX_CAPACITY: usize = 1024;
@@ -233,6 +234,7 @@ impl<M: StateMachine> Node<M> {
             samples: VecDeque::new(),
             sampled: clock.now(),
             batch_loop: CoreLoop::new(ids.clone()),
+            work_share: WorkShare::new(M::is_slow_command),
             effects: Effects::default(),
             attack: config.attack.clone(),
         };
@@ -264,6 +266,7 @@ impl<M: StateMachine> Node<M> {
             quarantine,
             consistency: context.consistency.clone(),
             marker_fault,
+            epoch: context.epoch.clone(),
         };
         let clients = config.clients;
         let handle = Handle::new(config, parts);

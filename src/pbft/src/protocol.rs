@@ -8,8 +8,8 @@ use bytes::Bytes;
 use consensusctl_core::{
     Attack, AttackKind, BootstrapMember, ByzantineFaults, Configuration, Digest, DisasterRecovery, Encode,
     FailureDetection, FaultModel, Input, Inspection, InvalidOption, IsHousekeeping, Judgement, NodeId,
-    OptionRules, Output, Presentation, Proofs, Protocol, ProvenMembers, Reconfiguration, RecoverError,
-    Recovered, Refused, Remains, Role, Salvaged, Setup, SnapshotMeta, Status, Time, TraceEvent,
+    OptionRules, Output, Presentation, Proofs, Proposal, Protocol, ProvenMembers, Reconfiguration,
+    RecoverError, Recovered, Refused, Remains, Role, Salvaged, Setup, SnapshotMeta, Status, Time, TraceEvent,
     TrustedCluster, Vocabulary,
 };
 
@@ -215,6 +215,13 @@ impl DisasterRecovery for Pbft {
 
 impl ByzantineFaults for Pbft {
     const ATTACKS: &'static [AttackKind] = ATTACKS;
+
+    fn requested_commands(from: NodeId, message: &Message) -> Vec<Proposal> {
+        match message {
+            Message::Request(request) if request.body.client == from => request.body.proposals().collect(),
+            _ => Vec::new(),
+        }
+    }
 
     fn check_attack(attack: &Attack) -> Result<(), String> {
         adversary::check(attack)

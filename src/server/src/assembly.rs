@@ -6,13 +6,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::routing::any;
 use consensusctl_client::proto::pb::control::control_service_server::ControlServiceServer;
 use consensusctl_client::proto::pb::etcdserverpb::auth_server::AuthServer;
 use consensusctl_client::proto::pb::etcdserverpb::cluster_server::ClusterServer;
 use consensusctl_client::proto::pb::etcdserverpb::kv_server::KvServer;
 use consensusctl_client::proto::pb::etcdserverpb::lease_server::LeaseServer;
 use consensusctl_client::proto::pb::etcdserverpb::maintenance_server::MaintenanceServer;
-use consensusctl_client::proto::pb::etcdserverpb::watch_server::WatchServer;
 use consensusctl_client::proto::pb::session::session_service_server::SessionServiceServer;
 use consensusctl_client::proto::pb::v3electionpb::election_server::ElectionServer;
 use consensusctl_client::proto::pb::v3lockpb::lock_server::LockServer;
@@ -214,10 +214,11 @@ fn with_clients(routes: Routes, service: &Arc<SharedService>, stop: &watch::Send
         LeaseServer(LeaseService::new(Arc::clone(service))),
         LockServer(LockService { service: Arc::clone(service) }),
         ElectionServer(ElectionService::new(Arc::clone(service))),
-        WatchServer(WatchService { service: Arc::clone(service), stopped: stop.subscribe() }),
         SessionServiceServer(SessionHandler { service: Arc::clone(service) }),
         MaintenanceServer(maintenance.clone()),
         ClusterServer(maintenance),
     );
-    with_reflection(routes)
+    let watches = WatchService { service: Arc::clone(service), stopped: stop.subscribe() };
+    let watch = any(move |request| watches.serve(request));
+    with_reflection(routes.into_axum_router().route(WatchService::PATH, watch).into())
 }

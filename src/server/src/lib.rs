@@ -37,7 +37,7 @@
 //! | `admin` | the services for operators: control, health, metrics and reflection |
 //! | `etcd` | the services for clients, which convert between messages and the store's requests |
 //! | `service` | `SharedService`, which authenticates and admits the requests of each `Caller` |
-//! | `upstream` | the trait `Upstream`: the way to the store, through a node's replica or a gateway's client |
+//! | `upstream` | `Upstream`, with a trait for each concern: the way to the store, through a node's replica or a gateway's client |
 //! | [`etcd_snapshot`] | etcd's format of snapshots |
 //! | [`registry`] | the protocols that a program offers |
 //! | `node` | a running [`Node`] of the store, with its background tasks |

@@ -4,23 +4,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use consensusctl_kv::{
-    Command, DeleteRangeRequest, LeaseOp, Op, PutRequest, RangeRequest, TxnOp, TxnRequest,
+    Command, DeleteRangeRequest, LeaseOp, Op, PutRequest, RangeRequest, TxnOp, TxnRequest, UNCOUNTED,
+    expensive_work,
 };
 use consensusctl_node::NodeConfig;
 use consensusctl_raft::Raft;
 use futures_util::FutureExt as _;
-use futures_util::future::join_all;
 use tempfile::TempDir;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use crate::StoreLimits;
 use crate::admission::queues::{AnsweredBy, Queues};
-use crate::admission::work::{UNCOUNTED, expensive_work};
 use crate::api::flow::Flow;
 use crate::node::Node;
 use crate::upstream::node::NodeUpstream;
-use crate::upstream::{RequestTicket, Upstream};
+use crate::upstream::store::RequestTicket;
 
 /// How long any step may take on a loaded machine.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -36,29 +35,16 @@ async fn start() -> (Node, TempDir) {
     (node, data)
 }
 
-/// The rate must be bounded because each linearizable read costs a round of messages in the cluster.
-#[tokio::test]
-async fn callers_without_a_login_share_reads_whose_rate_is_bounded() {
-    let (node, _data) = start().await;
-    let upstream: &dyn Upstream = &NodeUpstream::start(node.handle.clone(), Arc::new(Queues::new(1)));
-    let began = Instant::now();
-    for _ in 0..11 {
-        let reads = join_all((0..1000).map(|_| upstream.read_points().next()));
-        assert!(timeout(TIMEOUT, reads).await.unwrap().iter().all(Result::is_ok));
-    }
-    assert!(began.elapsed() >= Duration::from_millis(100), "eleven reads took {:?}", began.elapsed());
-}
-
 /// Password hashing (Argon2) cannot be cancelled, so an abandoned login uses its memory until the hashing ends.
 #[tokio::test]
 async fn an_abandoned_login_counts_until_its_work_has_ended() {
     let logins = Queues::new(1).logins;
     let abandoned = [(); 2].map(|()| {
         let (end, ended) = oneshot::channel::<()>();
-        assert!(logins.run(None, ended, |_| None).now_or_never().is_none());
+        assert!(logins.run(None, ended, |_| false).now_or_never().is_none());
         end
     });
-    let third = || logins.run(None, async {}, |()| None);
+    let third = || logins.run(None, async {}, |()| false);
     assert!(timeout(Duration::from_millis(100), third()).await.is_err(), "there was a third permit");
     drop(abandoned);
     timeout(TIMEOUT, third()).await.unwrap().unwrap();
@@ -75,7 +61,7 @@ async fn a_cancelled_call_keeps_its_permit_until_its_request_ends() {
     let command =
         Command { session: None, op: Op::Put(PutRequest { key: "a".into(), ..PutRequest::default() }) };
     let ticket = RequestTicket { permit: Some(admit().await.into()), ..RequestTicket::default() };
-    assert!(upstream.execute(command, ticket).now_or_never().is_none());
+    assert!(upstream.store.execute(command, ticket).now_or_never().is_none());
     assert!(admit().now_or_never().is_none());
     node.replica.resume();
     timeout(TIMEOUT, admit()).await.unwrap();

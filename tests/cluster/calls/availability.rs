@@ -20,6 +20,8 @@ use super::{
 };
 use crate::support::{Gateway, Lab, TIMEOUT, eventually, http, is_installed};
 
+const KEEP_ALIVE: &str = "LeaseKeepAlive";
+
 fn post(address: &str, path: &str, body: &Value) -> Value {
     eventually(path, || {
         let (code, answer) = http(address, &format!("POST /v3/{path}"), &[], &body.to_string());
@@ -63,8 +65,15 @@ async fn until_error(
     Ok(())
 }
 
+/// The calls that can stay open. Keep-alives are apart, because they need only the leader or a quorum.
+#[derive(Default)]
+struct EndlessCalls {
+    keep_alives: JoinSet<Result<(), Status>>,
+    others: JoinSet<Result<(), Status>>,
+}
+
 /// Opens every call that can stay open, with and without `hasleader`.
-fn open_endless_calls(address: &str) -> JoinSet<Result<(), Status>> {
+fn open_endless_calls(address: &str) -> EndlessCalls {
     post(address, "lease/grant", &json!({"ID": 1, "TTL": 600}));
     // An election refuses calls that require a leader, and a busy machine may cause one.
     let mut refusals = Vec::new();
@@ -77,25 +86,41 @@ fn open_endless_calls(address: &str) -> JoinSet<Result<(), Status>> {
     panic!("a healthy server ends calls: {refusals:#?}");
 }
 
-fn try_to_open_endless_calls(address: &str, lock: &str) -> Result<JoinSet<Result<(), Status>>, Status> {
+fn try_to_open_endless_calls(address: &str, lock: &str) -> Result<EndlessCalls, Status> {
     post(address, "lock/lock", &json!({"name": bytes(lock), "lease": 1}));
     let channel = connect(address);
-    let mut calls = JoinSet::new();
+    let mut calls = EndlessCalls::default();
     for method in client_methods() {
         let Some(request) = endless_request(&method, lock) else { continue };
         for requires_leader in [false, true] {
-            calls.spawn(until_error(channel.clone(), method.clone(), request.clone(), requires_leader));
+            let set = if method.name() == KEEP_ALIVE { &mut calls.keep_alives } else { &mut calls.others };
+            set.spawn(until_error(channel.clone(), method.clone(), request.clone(), requires_leader));
         }
     }
     let queue = json!({"key": bytes(format!("{lock}/")), "range_end": bytes(format!("{lock}0"))});
-    eventually("four calls wait for the lock", || match calls.try_join_next() {
-        Some(ended) => Some(Err(ended.unwrap().unwrap_err())),
-        None => (post(address, "kv/range", &queue)["count"] == "5").then_some(Ok(())),
+    eventually("four calls wait for the lock", || {
+        match calls.others.try_join_next().or_else(|| calls.keep_alives.try_join_next()) {
+            Some(ended) => Some(Err(ended.unwrap().unwrap_err())),
+            None => (post(address, "kv/range", &queue)["count"] == "5").then_some(Ok(())),
+        }
     })?;
     Ok(calls)
 }
 
-async fn all_end_as_unavailable(calls: JoinSet<Result<(), Status>>) {
+async fn all_end_as_unavailable(calls: EndlessCalls) {
+    end_as_unavailable(calls.keep_alives).await;
+    end_as_unavailable(calls.others).await;
+}
+
+/// Waits until the server renews the lease of [`open_endless_calls`].
+fn renews_the_lease(address: &str) {
+    eventually("the lease is renewed", || {
+        let answer = post(address, "lease/keepalive", &json!({"ID": 1}));
+        (answer["result"]["TTL"] == "600").then_some(())
+    });
+}
+
+async fn end_as_unavailable(calls: JoinSet<Result<(), Status>>) {
     for end in timeout(TIMEOUT, calls.join_all()).await.expect("all open calls end") {
         assert_eq!(end.map_err(|error| error.code()), Err(Code::Unavailable));
     }
@@ -110,6 +135,7 @@ async fn refuses_clients(lab: &Lab, node: u64) {
     let methods = client_methods();
     let for_data =
         methods.iter().filter(|it| !matches!(it.parent_service().name(), "Maintenance" | "Cluster"));
+    let for_data = for_data.filter(|it| it.name() != KEEP_ALIVE);
     join_all(for_data.map(async |method| {
         let error = call(&channel, method, json!({})).await.unwrap_err();
         assert_eq!(error.code(), Code::Unavailable, "{}: {error}", method.name());
@@ -148,8 +174,9 @@ async fn clients_leave_a_raft_node_whose_disk_is_full() {
         answer.contains("disk is full").then_some(())
     });
     lab.put("key", "new");
-    all_end_as_unavailable(calls).await;
+    end_as_unavailable(calls.others).await;
     refuses_clients(&lab, full).await;
+    renews_the_lease(&lab.address(full));
     let both_see_the_put = async {
         while own_watch.next().await.unwrap().changes.is_empty() {}
         while gateway_watch.next().await.unwrap().changes.is_empty() {}
@@ -166,8 +193,33 @@ async fn clients_leave_a_pbft_replica_whose_disk_has_stalled() {
     let calls = open_endless_calls(&lab.address(node));
     run(&lab, &format!("disk {node} --stall"));
     lab.put("key", "new");
-    all_end_as_unavailable(calls).await;
+    end_as_unavailable(calls.others).await;
     readiness_says(&lab.address(node), 503, "its disk has stalled");
+    renews_the_lease(&lab.address(node));
+}
+
+#[test]
+fn a_raft_follower_whose_disk_has_stalled_renews_leases_with_the_rights_of_its_caller() {
+    let lab = healthy_cluster("raft");
+    let (leader, follower) = leader_and_follower(&lab);
+    let (leader, address) = (lab.address(leader), lab.address(follower));
+    post(&leader, "lease/grant", &json!({"ID": 1, "TTL": 600}));
+    post(&leader, "kv/put", &json!({"key": bytes("key"), "lease": 1}));
+    for name in ["root", "nobody"] {
+        post(&leader, "auth/user/add", &json!({"name": name, "password": "secret"}));
+    }
+    post(&leader, "auth/user/grant", &json!({"user": "root", "role": "root"}));
+    post(&leader, "auth/enable", &json!({}));
+    let [root, nobody] = ["root", "nobody"].map(|name| {
+        let login = post(&address, "auth/authenticate", &json!({"name": name, "password": "secret"}));
+        format!("Authorization: {}", login["token"].as_str().unwrap())
+    });
+    run(&lab, &format!("disk {follower} --stall"));
+    let renew = |login: &str| http(&address, "POST /v3/lease/keepalive", &[login], r#"{"ID": 1}"#).1;
+    for _ in 0..3 {
+        eventually("the lease is renewed", || renew(&root).contains(r#""TTL":"600""#).then_some(()));
+    }
+    eventually("the other user is refused", || renew(&nobody).contains("permission denied").then_some(()));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -5,7 +5,7 @@ use std::time::Duration;
 use consensusctl_client::proto::pb::etcdserverpb as pb;
 use consensusctl_client::proto::pb::etcdserverpb::auth_client::AuthClient;
 use consensusctl_client::proto::{ANONYMOUS, Bearer, TOKEN, key_of_password};
-use consensusctl_client::{Client, Options, User, sign_token};
+use consensusctl_client::{Client, Options, User, sign_token, unix_seconds};
 use consensusctl_core::NodeId;
 use consensusctl_kv::KeyDerivation;
 use consensusctl_kv::{AuthOp, AuthResult, KvError, Token};
@@ -142,6 +142,27 @@ async fn guesses_by_token_are_slow_however_many_come_at_once() {
         assert_eq!(refused, Err(KvError::InvalidAuthToken.to_string()));
     }
     assert!(began.elapsed() >= Duration::from_secs(1), "ten guesses took {:?}", began.elapsed());
+}
+
+/// As guesses, these tokens would take over three minutes.
+#[tokio::test]
+async fn outdated_tokens_are_refused_without_a_pause_and_without_a_test_of_their_key() {
+    let (node, _) = protected().await;
+    let challenge = challenge(&node).await;
+    let key = key_of_password("secret".to_owned(), &challenge.salt);
+    let token = |salt, number: u128| {
+        let seed = Token::seed_naming(salt, number.to_le_bytes());
+        Bearer::Token(Token::lasting(600, "root".to_owned(), &key, challenge.validity, unix_seconds(), seed))
+            .to_text()
+    };
+    assert_eq!(put_with(&node, &token(&challenge.salt, 0)).await, Ok(()));
+    let client = kv(&node).await;
+    let puts = (0..1000).map(async |number| {
+        client.clone().put(with_token(&token(&[0; 16], number), pb::PutRequest::from(put("a", "1")))).await
+    });
+    for refused in tokio::time::timeout(crate::support::TIMEOUT, join_all(puts)).await.unwrap() {
+        assert_eq!(refused.unwrap_err().message(), KvError::InvalidAuthToken.to_string());
+    }
 }
 
 #[tokio::test]

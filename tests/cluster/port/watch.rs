@@ -5,13 +5,14 @@ use consensusctl_client::proto::pb::etcdserverpb::watch_request::RequestUnion;
 use consensusctl_client::proto::pb::mvccpb::Event;
 use consensusctl_kv::{CompactionRequest, DeleteRangeRequest, PutRequest};
 use consensusctl_telemetry::{Limit, ProblemKind};
+use futures_util::future::join_all;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Status, Streaming};
 
-use super::rig::{TIMEOUT, capacity_of, channel, client, put, start, start_among};
+use super::rig::{Served, TIMEOUT, capacity_of, channel, client, put, start, start_among};
 
 /// A stream of watches, as a client sees it.
 struct Stream {
@@ -26,8 +27,17 @@ impl Stream {
         if require_leader {
             request.metadata_mut().insert(REQUIRE_LEADER, MetadataValue::from_static("true"));
         }
-        let responses = WatchClient::new(channel(address).await).watch(request).await?.into_inner();
+        let mut client = WatchClient::new(channel(address).await).max_decoding_message_size(usize::MAX);
+        let responses = client.watch(request).await?.into_inner();
         Ok(Self { requests: Some(requests), responses })
+    }
+
+    /// A stream with one watch.
+    async fn watching(node: &Served, create: pb::WatchCreateRequest) -> Self {
+        let mut stream = Self::open(&node.address, false).await.unwrap();
+        stream.create(create).await;
+        assert!(stream.response().await.created);
+        stream
     }
 
     async fn send(&self, request: RequestUnion) {
@@ -79,74 +89,90 @@ async fn one_connection_cannot_take_all_streams() {
     assert_eq!(ended.unwrap().unwrap_err().code(), Code::Unavailable);
 }
 
-/// The revision has 70 MiB, and the port has 128 MiB for its calls, so the watches must take turns.
-#[tokio::test]
-async fn a_large_revision_reaches_all_watches_that_read_and_one_that_does_not_loses_its_connection() {
-    const KEYS: usize = 70;
-    let node = start(false).await;
-    let client = client(&node).await;
-    let value = bytes::Bytes::from(vec![b'v'; 1 << 20]);
-    for number in 0..KEYS {
-        let key = format!("k{number}").into();
-        client.put(PutRequest { key, value: value.clone(), ..PutRequest::default() }).await.unwrap();
+const LARGE_VALUE_BYTES: usize = 1 << 20;
+
+async fn call_memory(node: &Served) -> usize {
+    let status = node.node.handle.full_status(false).await.unwrap();
+    status.limits[Limit::CallMemory.row().name].used as usize
+}
+
+/// Writes and deletes `keys` large values. Returns the request for a watch of that deletion.
+async fn delete_large_values(node: &Served, keys: usize) -> pb::WatchCreateRequest {
+    let client = client(node).await;
+    for number in 0..keys {
+        let value = vec![number as u8; LARGE_VALUE_BYTES].into();
+        client
+            .put(PutRequest { key: format!("k{number:03}").into(), value, ..PutRequest::default() })
+            .await
+            .unwrap();
     }
     let all = DeleteRangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
     let start_revision = client.delete(all).await.unwrap().revision;
-    let range_end = "l".into();
-    let create =
-        pb::WatchCreateRequest { range_end, start_revision, prev_kv: true, fragment: true, ..watch("k") };
-    let open = async || {
-        let mut stream = Stream::open(&node.address, false).await.unwrap();
-        stream.create(create.clone()).await;
-        assert!(stream.response().await.created);
-        stream
-    };
-    let read = async |stream: &mut Stream, count: usize| {
-        let mut events = 0;
-        while events < count {
-            let response = timeout(crate::support::TIMEOUT, stream.responses.message()).await.unwrap();
-            events += response?.unwrap().events.len();
-        }
-        Ok::<_, Status>(())
-    };
-    let mut stalled = open().await;
-    read(&mut stalled, 1).await.unwrap();
-    let readers = (0..3).map(async |_| read(&mut open().await, KEYS).await);
-    futures_util::future::try_join_all(readers).await.unwrap();
-    read(&mut stalled, KEYS - 1).await.unwrap_err();
+    pb::WatchCreateRequest { range_end: "l".into(), start_revision, prev_kv: true, ..watch("k") }
 }
 
-/// The library that encodes the responses keeps its buffer for as long as the stream lasts.
+/// Checks that `events` are the deletions of [`delete_large_values`], from the key with the number `first` on.
+fn check_deletions(events: &[Event], first: usize) {
+    for (number, event) in (first..).zip(events) {
+        assert_eq!(event.kv.as_ref().unwrap().key, format!("k{number:03}"));
+        assert!(
+            event.prev_kv.as_ref().unwrap().value == vec![number as u8; LARGE_VALUE_BYTES],
+            "value {number}"
+        );
+    }
+}
+
+/// The revision has 70 MiB, and the port has 128 MiB for its calls.
 #[tokio::test]
-async fn the_largest_response_of_a_stream_counts_until_the_stream_ends() {
-    const VALUE_BYTES: u64 = 1 << 20;
+async fn a_large_revision_reaches_all_watches_and_those_that_do_not_read_hold_little_of_it() {
+    const KEYS: usize = 70;
     let node = start(false).await;
-    let used = async || {
-        let status = node.node.handle.full_status(false).await.unwrap();
-        status.limits[Limit::CallMemory.row().name].used
-    };
-    let mut streams = Vec::new();
-    for _ in 0..16 {
-        let mut stream = Stream::open(&node.address, false).await.unwrap();
-        stream.create(watch("a")).await;
-        assert!(stream.response().await.created);
-        streams.push(stream);
+    let create = delete_large_values(&node, KEYS).await;
+    let open =
+        async |fragment| Stream::watching(&node, pb::WatchCreateRequest { fragment, ..create.clone() }).await;
+    let mut stalled = join_all((0..10).map(|number| open(number < 5))).await;
+    let mut whole = open(false).await;
+    let events = whole.response().await.events;
+    assert_eq!(events.len(), KEYS);
+    check_deletions(&events, 0);
+    assert!(call_memory(&node).await < stalled.len() * LARGE_VALUE_BYTES / 2);
+    for number in 0..KEYS {
+        let pb::WatchResponse { events, fragment, .. } = stalled[0].response().await;
+        assert_eq!((events.len(), fragment), (1, number + 1 < KEYS));
+        check_deletions(&events, number);
     }
+}
+
+#[tokio::test]
+async fn a_compaction_ends_the_stream_that_is_sending_its_revision_and_no_wrong_message_arrives() {
+    let node = start(false).await;
+    let create = delete_large_values(&node, 20).await;
+    let revision = create.start_revision;
+    let mut stream = Stream::watching(&node, pb::WatchCreateRequest { fragment: true, ..create }).await;
+    check_deletions(&stream.response().await.events, 0);
     let client = client(&node).await;
-    for value in [vec![b'v'; VALUE_BYTES as usize], Vec::new()] {
-        client.put(PutRequest { value: value.into(), ..put("a", "") }).await.unwrap();
+    client.put(put("a", "")).await.unwrap();
+    client.compact(CompactionRequest { revision: revision + 1 }).await.unwrap();
+    let mut received = 1;
+    while let Ok(response) = stream.next().await {
+        check_deletions(&response.unwrap().events, received);
+        received += 1;
+    }
+    assert!(received < 20);
+}
+
+#[tokio::test]
+async fn a_stream_keeps_no_buffer_for_its_largest_response() {
+    let node = start(false).await;
+    let mut streams = join_all((0..16).map(|_| Stream::watching(&node, watch("a")))).await;
+    let client = client(&node).await;
+    for value in [vec![b'v'; LARGE_VALUE_BYTES], Vec::new()] {
+        client.put(PutRequest { value: value.clone().into(), ..put("a", "") }).await.unwrap();
         for stream in &mut streams {
-            assert_eq!(stream.response().await.events.len(), 1);
+            assert!(stream.response().await.events[0].kv.as_ref().unwrap().value == value);
         }
     }
-    assert!(used().await > 16 * VALUE_BYTES);
-    drop(streams);
-    let freed = async {
-        while used().await > 8 * VALUE_BYTES {
-            tokio::task::yield_now().await;
-        }
-    };
-    timeout(crate::support::TIMEOUT, freed).await.unwrap();
+    assert!(call_memory(&node).await < streams.len() * LARGE_VALUE_BYTES / 2);
 }
 
 fn watch(key: &'static str) -> pb::WatchCreateRequest {

@@ -6,9 +6,9 @@ use std::time::Duration;
 use consensusctl_coordination::Retry;
 use consensusctl_core::{Decode, DecodeError, Encode, NodeId};
 use consensusctl_kv::{
-    Command, CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, KeyRange,
-    KvError, MAX_RESULT_BYTES, Op, OpenSessionResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
-    Reply, Response, SessionTag, TxnRequest, TxnResponse,
+    Command, CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, KvError,
+    MAX_RESULT_BYTES, Op, OpenSessionResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, Reply,
+    Response, SessionTag, TxnRequest, TxnResponse,
 };
 use futures_util::future::{BoxFuture, TryFutureExt};
 use tokio::sync::Mutex;
@@ -32,7 +32,7 @@ use crate::proto::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use crate::proto::pb::session::session_service_client::SessionServiceClient;
 use crate::proto::pb::session::{ExecuteRequest, OpenRequest};
 use crate::proto::{Reason, set_session};
-use crate::watch::{SeenRevision, Watch, follow};
+use crate::watch::{SeenRevision, Watch, WatchScope, follow};
 use crate::watch_budget::WatchBudget;
 
 /// How long to look for the leader. Knowing the leader only saves time, so the search must be short.
@@ -262,11 +262,10 @@ impl AnyNode {
     }
 
     /// Watches keys from revision `from` on, and returns the changes that a node reports.
-    pub(crate) fn watch(&self, keys: &KeyRange, from: i64) -> Watch {
+    pub(crate) fn watch(&self, scope: WatchScope, from: i64) -> Watch {
         let endpoints = self.nodes.cycle();
-        let keys = keys.clone();
         Watch::new(|reports| {
-            follow(endpoints, keys, from, self.seen.clone(), WatchBudget::trusted(), reports)
+            follow(endpoints, scope, from, self.seen.clone(), WatchBudget::trusted(), reports)
         })
     }
 

@@ -5,7 +5,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use consensusctl_coordination::Witnesses;
 use consensusctl_core::{Distrust, Index, Keys, Member, NodeId, PublicKey};
-use consensusctl_kv::KeyRange;
 use consensusctl_net::voting::Refresh;
 use rand::seq::SliceRandom as _;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -17,7 +16,7 @@ use crate::Error;
 use crate::etcd::any_node::AnyNode;
 use crate::login::Login;
 use crate::options::Options;
-use crate::watch::{SeenRevision, Watch, WatchEnd, WatchReport, follow};
+use crate::watch::{SeenRevision, Watch, WatchEnd, WatchReport, WatchScope, follow};
 use crate::watch_budget::WatchBudget;
 
 /// The endpoints of the cluster's current members, for reads and watches that contact replicas individually. The driver
@@ -181,14 +180,14 @@ impl MemberEndpoints {
         self.now.send_replace(MemberSet::new(any_node, keys, votes, proven));
     }
 
-    /// Watches `keys` at the cluster's members, starting at revision `from`.
+    /// Watches the keys of `scope` at the cluster's members, starting at revision `from`.
     ///
     /// A change is sent to `reports` once enough members have reported it. After a membership change, the watch resumes
     /// with the new members.
     pub(super) async fn watch(
         self: Arc<Self>,
         login: Login,
-        keys: KeyRange,
+        scope: WatchScope,
         mut from: i64,
         reports: mpsc::Sender<WatchReport>,
     ) {
@@ -205,14 +204,14 @@ impl MemberEndpoints {
             let endpoints = current.any_node.with_login(&login).endpoints();
             let replicas = endpoints.len();
             let votes = current.votes;
-            let keys = keys.clone();
+            let scope = scope.clone();
             let budgets = WatchBudget::for_each(replicas, votes);
             let start = move |replica: usize, from| {
                 let endpoint = std::iter::repeat(endpoints[replica].clone());
-                let keys = keys.clone();
+                let scope = scope.clone();
                 // All replicas are followed at once, so there is none to leave.
                 Watch::new(|reports| {
-                    follow(endpoint, keys, from, SeenRevision::default(), budgets[replica].clone(), reports)
+                    follow(endpoint, scope, from, SeenRevision::default(), budgets[replica].clone(), reports)
                 })
             };
             let mut watch = Watch::new(|reports| agree(start, replicas, votes, from, reports));

@@ -28,9 +28,7 @@ use consensusctl_core::transport::Wire;
 use consensusctl_core::{
     ClientSetup, Configuration, Decode, Encode, Keys, NodeId, Protocol, RejectReason, Time, VotingClient,
 };
-use consensusctl_kv::{
-    Command, KeyRange, Limits, Op, Payload, RangeRequest, RangeResponse, Renewal, Reply, validate,
-};
+use consensusctl_kv::{Command, Limits, Op, Payload, RangeRequest, RangeResponse, Renewal, Reply, validate};
 use consensusctl_net::transport::{ClientLinkSetup, ClientLinks, Inbox, inbox};
 pub use consensusctl_net::voting::CheckpointStore;
 use consensusctl_net::voting::{self, INBOX_CAPACITY, MAX_CALLS, Replicas, ThisProcess, drive};
@@ -49,7 +47,7 @@ use crate::etcd::attempt::MAX_TIMEOUT;
 use crate::login::Login;
 use crate::options::Options;
 use crate::proto::ResultLimit;
-use crate::watch::Watch;
+use crate::watch::{Watch, WatchScope};
 
 type Calls<P> = voting::Calls<P, Error>;
 type QuorumCall<T = Time> = voting::QuorumCall<Error, T>;
@@ -229,11 +227,10 @@ impl QuorumClient {
     }
 
     /// Watches keys from revision `from` on, and returns the changes on which enough replicas agree.
-    pub(crate) fn watch(&self, keys: &KeyRange, from: i64) -> Watch {
+    pub(crate) fn watch(&self, scope: WatchScope, from: i64) -> Watch {
         let members = Arc::clone(&self.members);
         let login = self.login.clone();
-        let keys = keys.clone();
-        Watch::new(move |reports| members.watch(login, keys, from, reports))
+        Watch::new(move |reports| members.watch(login, scope, from, reports))
     }
 
     /// The remaining time of a lease, by the clocks of several replicas.

@@ -432,7 +432,7 @@ async fn harness_with_late_members() -> Harness {
 #[tokio::test]
 async fn a_watch_rereads_the_trusted_checkpoint_before_it_believes_the_members() {
     let harness = harness_with_late_members().await;
-    let mut changes = harness.client.watch(&KeyRange::ALL, 1);
+    let mut changes = harness.client.watch(WatchScope::of(consensusctl_kv::KeyRange::ALL), 1);
     assert_eq!(changes.next().await.err(), Some(WatchEnd::Refused(too_weak())));
 }
 

@@ -116,6 +116,8 @@ pub struct CallNeeds {
 impl Obstacle {
     fn affects(self, CallNeeds { kind, requires_leader }: CallNeeds) -> bool {
         match self {
+            // The leader or a quorum answers a keep-alive. Its client may have no other server, and would lose its lease.
+            Self::Behind | Self::FullDisk | Self::StalledDisk if kind == CallKind::KeepAlive => false,
             // The operator has to log in to disarm the alarm.
             Self::Corrupt => !matches!(kind, CallKind::Maintenance | CallKind::Login | CallKind::Auth),
             // The operator has to log in to save the node's memory.

@@ -80,9 +80,9 @@ fn each_obstacle_has_a_description_and_ends_only_the_calls_that_it_hinders() {
     for (obstacle, text, is_immediate, hindered) in [
         (Obstacle::Corrupt, "data differs", true, &[Store, KeepAlive, Waiting][..]),
         (Obstacle::Quarantined, "quarantined", true, &[Auth, Store, KeepAlive, Waiting]),
-        (Obstacle::Behind, "behind", true, &[Login, Auth, Store, KeepAlive, Waiting]),
-        (Obstacle::FullDisk, "full", false, &[KeepAlive, Waiting]),
-        (Obstacle::StalledDisk, "stalled", false, &[KeepAlive, Waiting]),
+        (Obstacle::Behind, "behind", true, &[Login, Auth, Store, Waiting]),
+        (Obstacle::FullDisk, "full", false, &[Waiting]),
+        (Obstacle::StalledDisk, "stalled", false, &[Waiting]),
         (Obstacle::NoLeader, "no leader", false, &[KeepAlive, Waiting]),
         (Obstacle::StalledFeed, "changes", true, &[Waiting]),
     ] {

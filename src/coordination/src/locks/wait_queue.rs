@@ -10,7 +10,7 @@
 use bytes::Bytes;
 use consensusctl_core::probe;
 use consensusctl_core::text::lease_name;
-use consensusctl_kv::{EventBuffer, KeyRange, KeyValue, RangeRequest, SortOrder, SortTarget};
+use consensusctl_kv::{EventBuffer, KeyRange, KeyValue, QuietRevisions, RangeRequest, SortOrder, SortTarget};
 
 /// The keys of the callers that compete for a lock or for leadership.
 #[derive(Clone, Debug)]
@@ -84,6 +84,11 @@ impl Wakeup {
     /// The keys whose change ends the wait.
     pub(super) fn keys(&self) -> &KeyRange {
         &self.keys
+    }
+
+    /// Moves past revisions in which none of the queue's keys has changed.
+    pub fn skip(&mut self, quiet: QuietRevisions) {
+        self.seen = quiet.extend(self.seen);
     }
 
     /// The revision of the first change that ends the wait; `None` if there is none yet, or if `events` may lack it.

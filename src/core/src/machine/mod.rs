@@ -150,6 +150,12 @@ pub trait StateMachine: Clone + Debug + Default + Send + Sync + 'static {
         false
     }
 
+    /// Whether an encoded command may take long in some state. Under BFT, each origin has one request with such commands
+    /// at a time.
+    fn is_slow_command(_command: &Bytes) -> bool {
+        false
+    }
+
     /// Whether [`do_background_work`](Self::do_background_work) has something to do.
     fn has_background_work(&self) -> bool {
         false

@@ -10,7 +10,7 @@ use super::salvage::Remains;
 use super::snapshot::SnapshotMeta;
 use super::status::TraceEvent;
 use super::vocabulary::Vocabulary;
-use super::{BootstrapMember, InvalidOption, Protocol, RecoverError, Salvaged};
+use super::{BootstrapMember, InvalidOption, Proposal, Protocol, RecoverError, Salvaged};
 use crate::{
     Attack, AttackKind, CommitPoint, Configuration, Epoch, IsHousekeeping, Judgement, NodeId, Proofs,
     ProvenMembers, Time, TrustedCluster,
@@ -181,6 +181,12 @@ pub trait DisasterRecovery: Protocol {
 pub trait ByzantineFaults: Protocol {
     /// The attacks that a replica can run. Empty unless the protocol is Byzantine fault tolerant.
     const ATTACKS: &'static [AttackKind] = &[];
+
+    /// The commands that the sender `from` of a message asks to have ordered in its own name. A node may delay such a
+    /// message until it has executed the sender's earlier commands.
+    fn requested_commands(_from: NodeId, _message: &Self::Message) -> Vec<Proposal> {
+        Vec::new()
+    }
 
     /// Refuses an attack that no replica supports: an unknown kind, or an invalid target.
     fn check_attack(attack: &Attack) -> Result<(), String> {

@@ -147,6 +147,12 @@ impl History {
         self.version_at(revision)?.key_value()
     }
 
+    /// When the key was written, from the moment `from` on.
+    pub(crate) fn moments_from(&self, from: Moment) -> impl Iterator<Item = Moment> {
+        let numbers = self.count_until(from.revision.saturating_sub(1))..self.len();
+        numbers.map(|number| self.version(number).at()).skip_while(move |at| *at < from)
+    }
+
     /// The write at `at`, as watches see it.
     pub(crate) fn change(&self, at: Moment) -> Option<Change> {
         let number =

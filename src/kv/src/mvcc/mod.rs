@@ -1,6 +1,7 @@
 //! The keys with their revisions: etcd's `mvcc` package, but without disk and locks.
 
 pub(crate) mod bucket;
+pub(crate) mod changes;
 mod children;
 mod compare;
 pub(crate) mod effort;
@@ -26,9 +27,9 @@ use merkle::{BUCKETS, Tombstones, Tree};
 use version::{Content, Moment, Version};
 use writes::Writes;
 
-use crate::types::interval::{Interval, KeyRange};
+use crate::types::interval::Interval;
 use crate::types::key::Key;
-use crate::{Changes, Compacted, KeyValue, KvError};
+use crate::{KeyValue, KvError};
 
 /// The keys, all their versions since the last compaction, and the revision.
 #[derive(Clone, Debug)]
@@ -212,38 +213,6 @@ impl Mvcc {
     pub(crate) fn settle(&mut self, keys: usize) {
         self.tree.settle(keys);
         self.leases.settle(keys);
-    }
-
-    /// The changes of the selected keys from revision `from` on, up to about `max_bytes`.
-    pub(crate) fn changes(
-        &self,
-        keys: &KeyRange,
-        from: i64,
-        max_bytes: usize,
-        max_visited: usize,
-    ) -> Result<Changes, Compacted> {
-        if from < self.compacted {
-            return Err(Compacted { revision: self.compacted });
-        }
-        let mut changes = Vec::new();
-        let mut bytes = 0;
-        let mut last = from;
-        for (visited, (at, key)) in self.writes.since(from).enumerate() {
-            if at.revision > last && (bytes >= max_bytes || visited >= max_visited) {
-                probe!("a read of changes ends before it has found any", if changes.is_empty());
-                return Ok(Changes { through: last, changes });
-            }
-            last = at.revision;
-            if keys.contains(key) {
-                let history = self.tree.get(HashPrefix::of(key), key);
-                let change = history.and_then(|history| history.change(at));
-                let change =
-                    change.expect("invariant 8: the index of writes contains no write without its version");
-                bytes += change.bytes();
-                changes.push(change);
-            }
-        }
-        Ok(Changes { through: self.revision, changes })
     }
 
     /// Completes a restoration, which fills only the tree: builds the index and the list of writes.

@@ -111,7 +111,7 @@ fn a_read_of_changes_stops_when_it_has_found_or_visited_enough() {
     for key in 'a'..='z' {
         store.execute(&Op::Put(put(&key.to_string(), "value"))).unwrap();
     }
-    let through = |max_bytes| store.changes(&KeyRange::ALL, 2, max_bytes).unwrap().through;
+    let through = |max_bytes| store.changes(&crate::KeyRange::ALL, 2, max_bytes).unwrap().through;
     assert_eq!([0, 206, 207, usize::MAX].map(through), [2, 2, 3, 11], "a change takes 206 bytes");
 }
 

@@ -15,6 +15,13 @@ pub(crate) struct Moment {
     pub(crate) sub: u32,
 }
 
+impl Moment {
+    /// The first write of a revision.
+    pub(crate) const fn start_of(revision: i64) -> Self {
+        Self { revision, sub: 0 }
+    }
+}
+
 /// What a version consists of, apart from its key. `V` is the value, or a reference to it.
 #[derive(Clone, Copy, Debug, PartialEq, Encode, Decode)]
 pub(crate) struct Content<V> {

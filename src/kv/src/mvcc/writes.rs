@@ -76,11 +76,13 @@ impl WriteRun {
 }
 
 impl Write {
-    /// Returns the revision of the most recent write or deletion in this entry.
-    fn revision(&self) -> i64 {
+    /// The moment of the entry's last write.
+    fn last(&self) -> Moment {
         match self {
-            Self::WriteRun(run) => run.last.revision,
-            Self::Deletions(deleted) => deleted.at.revision,
+            Self::WriteRun(run) => run.last,
+            Self::Deletions(deleted) => {
+                Moment { sub: deleted.at.sub + self.count() as u32 - 1, ..deleted.at }
+            }
         }
     }
 
@@ -124,17 +126,18 @@ impl Writes {
         }
     }
 
-    fn entries_from(&self, revision: i64) -> impl Iterator<Item = &Write> {
+    /// Iterates over the writes made at or after `from`, yielding the moment and the key of each.
+    pub(crate) fn starting_at(&self, from: Moment) -> impl Iterator<Item = (Moment, &Key)> {
         // No write compares as equal, so the result is always the position at which such a write would be inserted.
-        let side =
-            |write: &Write| if write.revision() < revision { Ordering::Less } else { Ordering::Greater };
+        let side = |write: &Write| if write.last() < from { Ordering::Less } else { Ordering::Greater };
         let (Ok(first) | Err(first)) = self.0.binary_search_by(side);
-        self.0.focus().narrow(first..).into_iter()
+        let entries = self.0.focus().narrow(first..).into_iter();
+        entries.flat_map(move |write| write.keys_since(from.revision)).skip_while(move |(at, _)| *at < from)
     }
 
-    /// Iterates over the writes made at or after `revision`, yielding the moment and the key of each.
+    /// Iterates over the writes made at or after `revision`.
     pub(crate) fn since(&self, revision: i64) -> impl Iterator<Item = (Moment, &Key)> {
-        self.entries_from(revision).flat_map(move |write| write.keys_since(revision))
+        self.starting_at(Moment::start_of(revision))
     }
 
     /// Whether there are more than `limit` writes at or after `revision`.
@@ -145,7 +148,7 @@ impl Writes {
     /// Drops writes before a revision, up to about `limit` of them.
     pub(crate) fn drop_before(&mut self, revision: i64, mut limit: usize) {
         while limit > 0
-            && let Some(write) = self.0.front().filter(|write| write.revision() < revision)
+            && let Some(write) = self.0.front().filter(|write| write.last().revision < revision)
         {
             limit = limit.saturating_sub(write.count());
             self.0.pop_front();

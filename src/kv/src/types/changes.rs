@@ -44,6 +44,24 @@ pub struct Changes {
     pub changes: Vec<Change>,
 }
 
+/// What a watch that is behind reads from the store.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MissedChanges {
+    /// The next changes.
+    Changes(Changes),
+    /// The next revision has too many changes to hold them at once. They are read [in parts](RevisionPart).
+    LargeRevision,
+}
+
+/// Some of the changes of one revision.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RevisionPart {
+    /// The changes, each with its position among all writes of the revision.
+    pub changes: Vec<(u32, Change)>,
+    /// The position at which the next part begins; `None` at the end of the revision.
+    pub next: Option<u32>,
+}
+
 /// The changes that were requested are no longer kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the changes before revision {revision} have been compacted")]

@@ -29,7 +29,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use consensusctl_core::{Decode, Digest, Encode, NodeId, PublicKey, Scheme, SecretKey, Signature};
 
-use super::auth::Validity;
+use super::auth::{Challenge, Validity};
 use crate::hash::{Domain, Hasher};
 
 /// How long a token is valid by default, in seconds.
@@ -44,6 +44,9 @@ const DELEGATION_DOMAIN: &[u8] = b"consensusctl delegation\0";
 /// The bit that is set in a delegation's `origin` to make the delegation read-only. The other bits are the id of the
 /// replica that may use it. No real node or client id has this bit.
 const READ_ONLY: u64 = 1 << 63;
+
+/// The bytes with which the seed of a token begins if it goes on with a part of the password's salt.
+const SALT_TAG: &[u8; 8] = b"salt of:";
 
 /// How many results of verifications are remembered, with 33 bytes each.
 const MAX_VERIFIED: usize = 65_536;
@@ -115,6 +118,21 @@ impl Token {
         };
         certificate.signature = user_key.sign(&certificate.signed_bytes());
         Self { certificate, seed }
+    }
+
+    /// A seed that names the password for which a token is made, by half of its `salt`. The `random` bytes are its secret.
+    pub fn seed_naming(salt: &[u8; 16], random: [u8; 16]) -> [u8; 32] {
+        [SALT_TAG, &salt[..8], &random].concat().try_into().expect("the parts have 32 bytes")
+    }
+
+    /// Whether the user's public `challenge` shows that the token has ended, at the Unix time `now`. Refusing such a token
+    /// says nothing about the password, so it is no guess.
+    pub fn is_outdated(&self, challenge: &Challenge, now: u64) -> bool {
+        let Certificate { epoch, expires, .. } = self.certificate;
+        let named_salt = self.seed.strip_prefix(SALT_TAG);
+        named_salt.is_some_and(|named| named[..8] != challenge.salt[..8])
+            || epoch != challenge.validity.epoch
+            || expires <= now.max(challenge.validity.clock)
     }
 
     /// Creates a delegation that lets the node or client `origin` propose commands on behalf of the token's user.

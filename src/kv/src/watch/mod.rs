@@ -4,3 +4,4 @@ pub(crate) mod event_buffer;
 pub(crate) mod feed;
 pub(crate) mod response;
 pub(crate) mod stream;
+pub(crate) mod subscribers;

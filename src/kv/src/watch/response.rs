@@ -67,6 +67,9 @@ pub enum WatchResponseKind {
     /// `changes` in order, to be sent with the previous key-value pairs if `prev_kv` is set. With `more`, another
     /// fragment of the same revision follows.
     Changes { changes: Vec<Arc<Change>>, prev_kv: bool, more: bool },
+    /// The changes that this request selects in the response's revision. They are too many to hold, so the server reads them
+    /// from the store while it sends them, in fragments if the request allows that.
+    LargeRevision(WatchRequest),
     /// There were no changes up to the response's revision.
     Progress,
 }
@@ -106,6 +109,8 @@ pub struct CatchUpRead {
     pub keys: KeyRange,
     /// The first revision that the watch has not been sent.
     pub from: i64,
+    /// Whether the watch wants the previous key-value pairs.
+    pub prev_kv: bool,
 }
 
 /// The name of an error's code, as etcd writes it when it refuses a watch.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use consensusctl_core::{
-    Configuration, Decode, Digest, Encode, NodeId, Outcome, RequestId, Signature, WallTime,
+    Configuration, Decode, Digest, Encode, NodeId, Outcome, Proposal, RequestId, Signature, WallTime,
 };
 
 /// A PBFT view number, which determines the primary (TOCS §4.1). Each view belongs to exactly one membership
@@ -56,6 +56,12 @@ impl Request {
         let origin = self.client;
         let incarnation = self.incarnation;
         self.commands.iter().map(move |(counter, _)| RequestId { origin, incarnation, counter: *counter })
+    }
+
+    /// The commands as the state machine gets them.
+    pub(crate) fn proposals(&self) -> impl Iterator<Item = Proposal> + '_ {
+        let commands = self.ids().zip(&self.commands);
+        commands.map(|(id, (_, command))| Proposal { id, time: self.time, command: command.clone() })
     }
 }
 

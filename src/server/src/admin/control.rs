@@ -19,14 +19,16 @@ use consensusctl_net::transport::Rule;
 use consensusctl_telemetry::{ConfigurationReport, NodeStatus, Position, Recorded};
 use consensusctl_wal::{RealDisk, replace_file};
 use tokio::time::timeout;
-use tonic::{Request, Response, Status};
+use tonic::{Extensions, Request, Response, Status};
 use zeroize::Zeroizing;
 
+use crate::admission::connection_info::ConnectionInfo;
 use crate::api::errors::node_error;
 use crate::node::Handle;
 use crate::node::leadership::{TRANSFER_TIMEOUT, TransferError, reaches_a_quorum, transfer};
 use crate::node::lease_time::measure_leases;
 use crate::node::membership::change_members;
+use crate::node::renewals::renew_for_member;
 use crate::observe::audit;
 
 /// How long a node tries to confirm a quorum for a status request. Callers wait twice as long.
@@ -53,6 +55,14 @@ impl Control {
             "node {} does not run in laboratory mode, so it refuses faults: start it with `node --laboratory`",
             self.node.id()
         )))
+    }
+
+    /// Refuses everyone but the members.
+    fn admit_member<T>(&self, request: &Request<T>) -> Result<(), Status> {
+        match request.extensions().get().and_then(PeerIdentity::subject) {
+            Some(Subject::Node(id)) if self.node.configuration().get(id).is_some() => Ok(()),
+            _ => Err(Status::permission_denied("this call needs the certificate of a member")),
+        }
     }
 
     /// Returns `id` if it names a member other than this node, and an error otherwise.
@@ -146,11 +156,21 @@ impl ControlService for Control {
         &self,
         request: Request<pb::GetLeaseTimeRequest>,
     ) -> Result<Response<pb::GetLeaseTimeResponse>, Status> {
-        let caller = request.extensions().get().and_then(PeerIdentity::subject);
-        if !matches!(caller, Some(Subject::Node(id)) if self.node.configuration().get(id).is_some()) {
-            return Err(Status::permission_denied("this call needs the certificate of a member"));
-        }
-        measure_leases(&self.node, request.get_ref()).await.map(Response::new)
+        self.admit_member(&request)?;
+        let response = measure_leases(&self.node, request.get_ref()).await?;
+        refund(request.extensions());
+        Ok(Response::new(response))
+    }
+
+    async fn renew_leases(
+        &self,
+        request: Request<pb::RenewLeasesRequest>,
+    ) -> Result<Response<pb::RenewLeasesResponse>, Status> {
+        self.admit_member(&request)?;
+        let (_, extensions, request) = request.into_parts();
+        let response = renew_for_member(&self.node, request).await?;
+        refund(&extensions);
+        Ok(Response::new(response))
     }
 
     async fn set_certificate(
@@ -340,6 +360,14 @@ impl ControlService for Control {
         };
         let leader = transfer(&self.node, to).await.map_err(|error| self.transfer_error(error))?;
         Ok(Response::new(pb::TransferLeadershipResponse { leader: leader.0 }))
+    }
+}
+
+/// Takes an answered call off its member's rate limit. A member makes one such call at a time for all its clients, and
+/// must not lose its link to their load.
+fn refund(extensions: &Extensions) {
+    if let Some(connection) = extensions.get::<ConnectionInfo>() {
+        connection.memory.refund_call();
     }
 }
 

@@ -176,13 +176,7 @@ impl HealthService {
         {
             return Err(obstacle);
         }
-        self.service
-            .upstream
-            .read_points()
-            .recent()
-            .await
-            .map(drop)
-            .map_err(|error| error.message().to_owned())
+        self.service.upstream.read_points.recent().await.map(drop).map_err(|error| error.message().to_owned())
     }
 
     async fn serving(&self) -> ServingStatus {

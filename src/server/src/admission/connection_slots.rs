@@ -329,6 +329,13 @@ impl ConnectionMemory {
         self.state.account.get().map(|_| self.hold(bytes))
     }
 
+    /// Takes a call off the rate limit, if the connection belongs to a member.
+    pub(crate) fn refund_call(&self) {
+        if let Some(account) = self.state.account.get() {
+            account.refund_call();
+        }
+    }
+
     /// The size in bytes above which a result must be sent in pages, because the result would never find room.
     pub(crate) fn max_result_bytes(&self) -> usize {
         (self.slots.limit() / 2).min(MAX_RESULT_BYTES)

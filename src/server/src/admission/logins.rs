@@ -27,24 +27,13 @@ const FAILURE_PAUSE: Duration = Duration::from_millis(200);
 /// How long a failed login is remembered. At most 600 logins can fail in this time.
 const FAILURE_MEMORY: Duration = Duration::from_mins(1);
 
-/// How long a request for a login challenge keeps occupying a login permit. This limits the rate of such requests,
-/// because a gateway has to ask the cluster for each challenge.
-const CHALLENGE_PAUSE: Duration = Duration::from_millis(20);
-
-/// Why a login attempt keeps its permit for a while after it has finished, which slows down further attempts.
-#[derive(Clone, Copy)]
-pub(crate) enum LoginPause {
-    /// The login failed because the credentials were wrong.
-    Failure,
-    /// The login attempt requested a challenge from the cluster.
-    Challenge,
-}
+/// The time and the source (user or address, and connection) of each recent failed login, oldest first.
+type Failures = Arc<Mutex<VecDeque<(Instant, Flow)>>>;
 
 /// Throttles password and token checks by making callers wait in fair queues.
 pub(crate) struct LoginThrottle {
     logins: FairQueue,
-    /// The time and the source (user or address, and connection) of each recent failed login, oldest first.
-    failures: Arc<Mutex<VecDeque<(Instant, Flow)>>>,
+    failures: Failures,
     /// Extra queues that callers with a recent failed login must pass before they join the main login queue.
     ///
     /// Queue 1 is for connections on which a login has failed. Queue 0 is for other connections from the same
@@ -61,55 +50,66 @@ impl LoginThrottle {
         }
     }
 
-    /// Waits for a login permit, and then runs `work`, which processes a password or a token.
-    ///
-    /// Once started, `work` keeps the permit even if the caller gives up. `pause` inspects the result, and decides
-    /// whether the permit is held for an additional time.
+    /// Waits for a login permit, and then [runs](LoginPermit::run) `work`.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
         flow: Option<&Flow>,
         work: impl Future<Output = T> + Send + 'static,
-        pause: fn(&T) -> Option<LoginPause>,
+        is_wrong: fn(&T) -> bool,
     ) -> Result<T, Status> {
-        let flow = flow.cloned().unwrap_or_default();
-        let failures = Arc::clone(&self.failures);
-        let permit = self.wait_for_permit(&flow).await;
-        let work = tokio::spawn(async move {
-            let result = work.await;
-            match pause(&result) {
-                Some(LoginPause::Failure) => {
-                    failures.lock().unwrap_or_else(PoisonError::into_inner).push_back((Instant::now(), flow));
-                    sleep(FAILURE_PAUSE).await;
-                }
-                Some(LoginPause::Challenge) => sleep(CHALLENGE_PAUSE).await,
-                None => {}
-            }
-            drop(permit);
-            result
-        });
-        work.await.map_err(|_| stopped())
+        self.acquire(flow).await.run(work, is_wrong).await
     }
 
     /// Waits for a login permit.
     ///
     /// If a login from the caller's address has failed recently, the caller must first pass one of the `demoted`
-    /// queues. The permit of that queue is returned as the second value.
-    async fn wait_for_permit(&self, flow: &Flow) -> (Permit, Option<Permit>) {
+    /// queues. Cancel safe.
+    pub(crate) async fn acquire(&self, flow: Option<&Flow>) -> LoginPermit {
+        let flow = flow.cloned().unwrap_or_default();
         let mut queue = None::<usize>;
         let shared = Flow::default();
         loop {
             let first = match queue {
-                Some(queue) => Some(self.demoted[queue].acquire(flow).await),
+                Some(queue) => Some(self.demoted[queue].acquire(&flow).await),
                 None => None,
             };
-            let permit = self.logins.acquire(if first.is_some() { &shared } else { flow }).await;
+            let permit = self.logins.acquire(if first.is_some() { &shared } else { &flow }).await;
             let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
             failures.retain(|(at, _)| at.elapsed() < FAILURE_MEMORY);
             let related = failures.iter().filter(|(_, failed)| failed.principal == flow.principal);
-            let now = related.map(|(_, failed)| usize::from(failed == flow)).max();
+            let now = related.map(|(_, failed)| usize::from(*failed == flow)).max();
             if now <= std::mem::replace(&mut queue, now) {
-                return (permit, first);
+                return LoginPermit { _permits: (permit, first), flow, failures: Arc::clone(&self.failures) };
             }
         }
+    }
+}
+
+/// The right to process one password or token.
+pub(crate) struct LoginPermit {
+    _permits: (Permit, Option<Permit>),
+    flow: Flow,
+    failures: Failures,
+}
+
+impl LoginPermit {
+    /// Runs `work`, which keeps the permit even if the caller gives up. If its result shows a wrong guess, the permit is
+    /// kept for [`FAILURE_PAUSE`] more.
+    pub(crate) async fn run<T: Send + 'static>(
+        self,
+        work: impl Future<Output = T> + Send + 'static,
+        is_wrong: fn(&T) -> bool,
+    ) -> Result<T, Status> {
+        let work = tokio::spawn(async move {
+            let result = work.await;
+            if is_wrong(&result) {
+                let failure = (Instant::now(), self.flow.clone());
+                self.failures.lock().unwrap_or_else(PoisonError::into_inner).push_back(failure);
+                sleep(FAILURE_PAUSE).await;
+            }
+            drop(self);
+            result
+        });
+        work.await.map_err(|_| stopped())
     }
 }

@@ -103,6 +103,12 @@ impl MemberAccount {
         debt.checked_sub(BURST_TIME)
     }
 
+    /// Takes one call off the member's rate limit.
+    pub(super) fn refund_call(&self) {
+        let mut paid_until = self.paid_until.lock().unwrap_or_else(PoisonError::into_inner);
+        *paid_until = paid_until.checked_sub(CALL_INTERVAL).unwrap_or(*paid_until);
+    }
+
     pub(super) fn release(&self, bytes: usize) {
         self.held.fetch_sub(bytes, Ordering::Relaxed);
     }

@@ -28,9 +28,7 @@ use super::connection_info::ConnectionInfo;
 use super::connection_slots::{ConnectionMemory, HeldMemory};
 use super::result_queue::{Room, Transfer};
 use super::throttle::Throttle;
-
-/// The length of the prefix of a gRPC message: a flag and the length of the rest.
-pub(crate) const PREFIX: usize = 5;
+use crate::api::frames::PREFIX;
 
 /// The size limit for a message of an unauthenticated caller, in bytes after decompression. Equals the size of the
 /// largest HTTP/2 frame.
@@ -336,7 +334,7 @@ impl<B: HttpBody<Data = Bytes> + Unpin, C: Unpin> HttpBody for CountedResponse<B
 }
 
 /// Wraps a chunk of a response so that the guard `held` is dropped only when the whole chunk has been sent.
-fn holding(data: Bytes, held: impl Send + 'static) -> Bytes {
+pub(crate) fn holding(data: Bytes, held: impl Send + 'static) -> Bytes {
     Bytes::from_owner(UnsentData { data, _held: held })
 }
 

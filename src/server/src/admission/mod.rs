@@ -4,7 +4,7 @@
 //! The exception is [`PastReads`](past_reads::PastReads), which each source of changes holds.
 //! [`ConnectionSlots`](connection_slots::ConnectionSlots) holds what all servers of a process share: connections,
 //! memory and processor time. The [`budget`] decides how large the limits are. This layer knows who asks and for how much
-//! memory and [`work`], but executes nothing.
+//! memory and [work](consensusctl_kv::expensive_work), but executes nothing.
 //!
 //! A connection charges its member's account, and an account closes connections, so [`connection_slots`] and
 //! [`members`] import each other.
@@ -25,4 +25,3 @@ pub(crate) mod result_queue;
 pub(crate) mod stream_limit;
 pub(crate) mod streams;
 pub(crate) mod throttle;
-pub(crate) mod work;

@@ -1,6 +1,6 @@
 //! [`Queues`]: all queues in which the calls of a server wait, with their limits.
 
-use consensusctl_kv::Op;
+use consensusctl_kv::{Op, SCAN_UNITS};
 use consensusctl_telemetry::{Limit, Usage};
 
 use super::budget::memory_usage;
@@ -11,7 +11,6 @@ use super::key_turns::KeyTurns;
 use super::logins::LoginThrottle;
 use super::result_queue::capacity_for_results;
 use super::streams::StreamLimits;
-use super::work::{MAX_ORDERED_READ_UNITS, MAX_READ_UNITS, MAX_WRITE_UNITS};
 use crate::api::flow::Flow;
 
 /// How many calls of clients are executed at the same time: enough to use the capacity of a cluster. A call that has
@@ -23,6 +22,15 @@ pub(crate) const MAX_EXECUTING: usize = 1024;
 /// BFT has a limit of its own because its calls take longer. If too many were pending, the replicas would suspect the
 /// primary of withholding them.
 pub(crate) const MAX_EXECUTING_BFT: usize = 256;
+
+/// The work that expensive writes may have in progress together.
+const MAX_WRITE_UNITS: usize = 4 * SCAN_UNITS;
+
+/// The work that expensive reads may have in progress together, if these reads hold up only each other.
+const MAX_READ_UNITS: usize = 64 * SCAN_UNITS;
+
+/// The work that expensive reads may have in progress together, if these reads enter the log.
+const MAX_ORDERED_READ_UNITS: usize = 2 * SCAN_UNITS;
 
 /// The size of a unit in the fair queue for large requests, in bytes.
 ///
@@ -62,7 +70,7 @@ pub(crate) enum AnsweredBy {
 
 /// The queues for the requests of one [`AnsweredBy`].
 struct RequestQueues {
-    /// The queue in which expensive writes wait first, with their [units of work](super::work).
+    /// The queue in which expensive writes wait first, with their [units of work](consensusctl_kv::expensive_work).
     expensive_writes: FairQueue,
     /// The queue in which expensive reads wait first, with their units of work.
     expensive_reads: FairQueue,
@@ -144,7 +152,7 @@ impl Queues {
         [(Limit::Memory, memory_usage())].into_iter().chain(process).chain(self.streams.usage())
     }
 
-    /// The queue in which `op` waits first if it is [expensive](super::work::expensive_work).
+    /// The queue in which `op` waits first if it is [expensive](consensusctl_kv::expensive_work).
     pub(crate) fn work_queue(&self, op: &Op, answered_by: AnsweredBy) -> &FairQueue {
         let queues = self.requests(answered_by);
         match op {

@@ -1,12 +1,13 @@
 //! What all layers know about the API and its calls.
 //!
-//! The API has [`errors`], [`settings`] and a [`version`]. A call has a [`deadline`], a [`claim`] to be some user, and
+//! The API has [`errors`], [`frames`], [`settings`] and a [`version`]. A call has a [`deadline`], a [`claim`] to be some user, and
 //! the [`flow`] of its connection. This layer has no state.
 
 pub(crate) mod claim;
 pub(crate) mod deadline;
 pub(crate) mod errors;
 pub(crate) mod flow;
+pub(crate) mod frames;
 pub(crate) mod settings;
 pub(crate) mod version;
 

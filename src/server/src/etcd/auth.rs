@@ -12,6 +12,7 @@ use consensusctl_kv::{
 };
 use tonic::{Request, Response, Status};
 
+use crate::api::deadline::Deadline;
 use crate::api::errors::{mismatch, store_error};
 use crate::service::SharedService;
 
@@ -103,8 +104,9 @@ impl Auth for AuthService {
         request: Request<pb::AuthenticateRequest>,
     ) -> Result<Response<pb::AuthenticateResponse>, Status> {
         let caller = self.service.caller_of(&request);
+        let deadline = Deadline::of(request.metadata());
         let pb::AuthenticateRequest { name, password } = request.into_inner();
-        let (token, header) = self.service.log_in(&caller, User { name, password }).await?;
+        let (token, header) = self.service.log_in(&caller, User { name, password }, deadline).await?;
         Ok(Response::new(pb::AuthenticateResponse { header: Some(header), token }))
     }
 

@@ -124,9 +124,10 @@ async fn observe(
     service: &SharedService,
     caller: &Caller,
     queue: &WaitQueue,
-    mut subscription: Subscription,
+    subscription: Subscription,
     responses: &mpsc::Sender<Result<LeaderResponse, Status>>,
 ) -> Result<(), Status> {
+    let _followed = subscription.follow(queue.keys().clone());
     let mut reported = 0;
     let mut next_change = None;
     let mut held = caller.hold(0);
@@ -158,12 +159,14 @@ async fn observe(
         }
         let mut wakeup = queue.after_first(kvs.first(), revision);
         loop {
-            let events = subscription.events();
+            let (events, quiet) = subscription.look();
+            wakeup.skip(quiet);
             next_change = wakeup.first_change(&events);
             if wakeup.is_due(&events) {
                 break;
             }
-            subscription.changed().await?;
+            drop(events);
+            subscription.changed().await;
         }
     }
 }

@@ -17,6 +17,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::admission::stream_limit::StreamHolder;
 use crate::api::errors::{mismatch, stopped, store_error_of};
+use crate::node::renewals::MAX_RENEWALS;
 use crate::service::SharedService;
 use crate::service::caller::Caller;
 
@@ -25,9 +26,6 @@ const MAX_WAITING: usize = 1024;
 
 /// Roughly how much memory a waiting keep-alive takes, in bytes.
 const WAITING_BYTES: usize = 192;
-
-/// The maximum number of lease keep-alives that are combined into one replicated command.
-const MAX_BATCH: usize = 4096;
 
 /// Serves etcd's `Lease`.
 #[derive(Clone)]
@@ -49,7 +47,7 @@ type KeptAlive = Result<pb::LeaseKeepAliveResponse, Status>;
 impl LeaseService {
     /// Serves requests with `service`. Must be called within a tokio runtime.
     pub(crate) fn new(service: Arc<SharedService>) -> Self {
-        let (keep_alives, waiting) = mpsc::channel(MAX_BATCH);
+        let (keep_alives, waiting) = mpsc::channel(MAX_RENEWALS);
         tokio::spawn(keep_alive(Arc::clone(&service), waiting));
         Self { service, keep_alives }
     }
@@ -60,7 +58,7 @@ impl LeaseService {
 /// Requests that are queued at the same time are combined into one command if they have the same token or certificate.
 async fn keep_alive(service: Arc<SharedService>, mut waiting: mpsc::Receiver<KeepAlive>) {
     let mut batch = Vec::new();
-    while waiting.recv_many(&mut batch, MAX_BATCH).await > 0 {
+    while waiting.recv_many(&mut batch, MAX_RENEWALS).await > 0 {
         let mut groups: BTreeMap<_, Vec<KeepAlive>> = BTreeMap::new();
         for request in batch.drain(..) {
             groups.entry(request.caller.claim.clone()).or_default().push(request);
@@ -183,7 +181,7 @@ impl Lease for LeaseService {
         };
         let renewal = Renewal { number: renewal, lease: id, ttl };
         let remaining =
-            self.service.upstream.remaining_time(&self.service.access_of(&caller), renewal).await?;
+            self.service.upstream.store.remaining_time(&self.service.access_of(&caller), renewal).await?;
         Ok(Response::new(pb::LeaseTimeToLiveResponse {
             header,
             id,

@@ -54,7 +54,7 @@ impl MaintenanceService {
         let caller = self.service.caller_of(&request);
         let maintenance = self.allow(&caller, &request, Action::Administer).await?;
         let id = maintenance.change_members(&kind(request.into_inner())).await?;
-        let members = self.service.upstream.members(&self.service.access_of(&caller), None).await?;
+        let members = self.service.upstream.reports.members(&self.service.access_of(&caller), None).await?;
         Ok((id, members))
     }
 
@@ -75,7 +75,7 @@ impl MaintenanceService {
         if is_audited {
             audit::allowed(format_args!("{:?}", request.get_ref()), &service.describe(caller));
         }
-        service.upstream.maintenance(&service.access_of(caller)).await
+        service.upstream.reports.maintenance(&service.access_of(caller)).await
     }
 }
 
@@ -102,7 +102,7 @@ impl Maintenance for MaintenanceService {
             // As in etcd, there is nothing to disarm.
             (AlarmAction::Deactivate, Err(_)) => {
                 self.service.authorize_at(&caller, Freshness::Current, Action::Administer).await?;
-                let header = Some(self.service.upstream.header().await?);
+                let header = Some(self.service.upstream.reports.header().await?);
                 return Ok(Response::new(pb::AlarmResponse { header, alarms: Vec::new() }));
             }
         };
@@ -113,10 +113,9 @@ impl Maintenance for MaintenanceService {
         };
         match answer {
             (kv::Response::Alarm(AlarmResponse { revision, alarms }), header) => {
-                let observed = if op == AlarmOp::List {
-                    self.service.upstream.observed_alarms().await
-                } else {
-                    Vec::new()
+                let observed = match &self.service.upstream.replica {
+                    Some(replica) if op == AlarmOp::List => replica.observed_alarms().await,
+                    _ => Vec::new(),
                 };
                 let alarms = alarms.into_iter().chain(observed).map(pb::AlarmMember::from);
                 let is_wanted =
@@ -133,7 +132,7 @@ impl Maintenance for MaintenanceService {
         request: Request<pb::StatusRequest>,
     ) -> Result<Response<pb::StatusResponse>, Status> {
         let caller = self.service.caller_of(&request);
-        let (status, alarms) = self.service.upstream.status(&self.service.access_of(&caller)).await?;
+        let (status, alarms) = self.service.upstream.reports.status(&self.service.access_of(&caller)).await?;
         let leaderless = (status.leader == 0).then(|| no_leader().message().to_owned());
         Ok(Response::new(pb::StatusResponse {
             version: VERSION.to_owned(),
@@ -226,10 +225,11 @@ impl Cluster for MaintenanceService {
         }
         self.service.authorize(&caller, Action::Inspect).await?;
         let access = self.service.access_of(&caller);
-        let mut response = self.service.upstream.members(&access, request.local_addr()).await?;
+        let mut response = self.service.upstream.reports.members(&access, request.local_addr()).await?;
         // A client that uses TLS should use it for the other members, too.
         let uses_tls = request.extensions().get::<PeerIdentity>().is_some_and(|peer| peer.is_encrypted);
-        if uses_tls && !self.service.upstream.has_etcd_flags() {
+        let has_exact_urls = self.service.upstream.replica.as_ref().is_some_and(|it| it.has_etcd_flags());
+        if uses_tls && !has_exact_urls {
             for url in response.members.iter_mut().flat_map(|member| &mut member.client_ur_ls) {
                 *url = url.replacen("http://", "https://", 1);
             }

@@ -3,7 +3,6 @@
 //! A service converts messages, and has the [shared service](crate::service) execute the requests.
 
 pub(crate) mod auth;
-mod catch_up;
 pub(crate) mod election;
 pub(crate) mod json_gateway;
 pub(crate) mod kv;

@@ -68,7 +68,9 @@ impl SessionService for SessionHandler {
         // Of a large result, a small limit leaves only the digest.
         let is_small = limit <= ReadSummary::MAX_WHOLE_BYTES as u64;
         let caller = if is_small { caller.with_room_slot(None) } else { caller };
-        let signer = self.service.upstream.summary_signer()?;
+        let Some(replica) = &self.service.upstream.replica else {
+            return Err(Status::unimplemented("only replicas summarize their results"));
+        };
         let flow = self.service.flow(&caller).await?;
         let request = RangeRequest::from_bytes(range.clone()).map_err(|_| store_error(KvError::Malformed))?;
         let reply = match self.service.query(&caller, Op::Range(request), range.len(), false, &metadata).await
@@ -90,7 +92,7 @@ impl SessionService for SessionHandler {
         } else {
             summarize.await
         };
-        let signature = if is_small { signer.sign(nonce, &range, &summary) } else { None };
+        let signature = if is_small { replica.sign_summary(nonce, &range, &summary) } else { None };
         Ok(Response::new(SummarizeResponse { summary, signature: signature.unwrap_or_default() }))
     }
 

@@ -1,7 +1,7 @@
 //! [`run_apart`]: how a response stream calls the store.
 //!
-//! After a small response, the gRPC library polls a stream once more before it sends the response. The library polls
-//! again only if the client reads. So a call that the stream polled itself could stop halfway, and keep its permit and
+//! A response stream is polled only while its client reads.
+//! So a call that the stream polled itself could stop halfway, and keep its permit and
 //! its uncounted result for as long as the client likes.
 
 use tokio::task::JoinSet;

@@ -7,7 +7,7 @@ use consensusctl_client::proto::Header;
 use consensusctl_client::proto::pb::etcdserverpb as pb;
 use consensusctl_coordination::{QueueCall, QueueReply, QueueStep, WaitQueue, Withdrawal};
 use consensusctl_kv::{
-    Command, KvError, LeaseOp, Op, RangeRequest, RangeResponse, Response, TxnRequest, TxnResponse,
+    Command, KeyRange, KvError, LeaseOp, Op, RangeRequest, RangeResponse, Response, TxnRequest, TxnResponse,
 };
 use tokio::sync::oneshot;
 use tonic::Status;
@@ -106,7 +106,7 @@ async fn take_steps(
             QueueStep::Wait(keys) => {
                 // Another client has chosen the key.
                 let _held = caller.hold(keys.key.len());
-                while_awaited(reply_to, wait(service, call, &mut subscription)).await?;
+                while_awaited(reply_to, wait(service, call, keys, &mut subscription)).await?;
             }
             QueueStep::Conflict => {
                 return Err(Status::unavailable("another call has just written this key: try again"));
@@ -131,19 +131,21 @@ async fn while_awaited<T>(
     }
 }
 
-/// Passes the store's changes to a lock or election call until the call can continue. Subscribes to the changes if
+/// Passes the changes of `keys` to a lock or election call until the call can continue. Subscribes to the changes if
 /// `subscription` is still `None`.
 async fn wait(
     service: &SharedService,
     call: &mut QueueCall,
+    keys: KeyRange,
     subscription: &mut Option<Subscription>,
 ) -> Result<(), Status> {
     let subscription = match subscription {
         Some(started) => started,
         None => subscription.insert(Subscription::start(&service.upstream).await?),
     };
-    while !call.on_changes(&subscription.events()) {
-        subscription.changed().await?;
+    let _followed = subscription.follow(keys);
+    while !call.on_changes(&subscription.look().0) {
+        subscription.changed().await;
     }
     Ok(())
 }

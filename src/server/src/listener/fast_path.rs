@@ -7,8 +7,7 @@
 
 use std::convert::Infallible;
 
-use axum::body::{Body, Bytes};
-use axum::http::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
+use axum::body::Bytes;
 use axum::response::Response;
 use bytes::{BufMut as _, BytesMut};
 use futures_util::stream::{self, BoxStream, Stream, StreamExt as _};
@@ -19,8 +18,9 @@ use tonic::Status;
 
 use crate::admission::connection_info::ConnectionInfo;
 use crate::admission::connection_slots::HeldMemory;
-use crate::admission::memory::{MAX_UNAUTHENTICATED_BYTES, PREFIX, count_response};
+use crate::admission::memory::{MAX_UNAUTHENTICATED_BYTES, count_response};
 use crate::admission::result_queue::Room;
+use crate::api::frames::{PREFIX, failure, prefix, response_of, success};
 
 /// The body of a request, as the gRPC library passes it on.
 pub(crate) type RequestBody = tonic::body::Body;
@@ -100,35 +100,13 @@ pub(crate) fn respond_in_parts(
     grpc_response(stream::iter([first]).chain(parts).chain(stream::iter([success()])), room, call, connection)
 }
 
-fn prefix(length: usize) -> [u8; PREFIX] {
-    let [a, b, c, d] = u32::try_from(length).expect("the size of responses is limited").to_be_bytes();
-    [0, a, b, c, d]
-}
-
-/// Builds the trailers frame that ends an already started gRPC response with the error `status`.
-pub(crate) fn failure(status: &Status) -> Frame<Bytes> {
-    let mut trailers = HeaderMap::new();
-    // Without a status, the client reports an error, too.
-    let _ = status.add_header(&mut trailers);
-    Frame::trailers(trailers)
-}
-
-fn success() -> Frame<Bytes> {
-    let mut trailers = HeaderMap::with_capacity(1);
-    trailers.insert(Status::GRPC_STATUS, HeaderValue::from_static("0"));
-    Frame::trailers(trailers)
-}
-
 fn grpc_response(
     frames: impl Stream<Item = Frame<Bytes>> + Send + Unpin + 'static,
     room: Option<Room>,
     call: impl Send + Unpin + 'static,
     connection: &ConnectionInfo,
 ) -> Response {
-    let body: Body = count_response(StreamBody::new(frames.map(Ok::<_, Infallible>)), room, call, connection);
-    let mut response = Response::new(body);
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-    response
+    response_of(count_response(StreamBody::new(frames.map(Ok::<_, Infallible>)), room, call, connection))
 }
 
 #[cfg(test)]

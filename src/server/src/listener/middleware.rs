@@ -23,20 +23,18 @@ use http_body_util::{BodyExt as _, StreamBody};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
-use super::fast_path::failure;
 use crate::admission::connection_info::ConnectionInfo;
 use crate::admission::cpu_offload::serve_offloaded;
 use crate::admission::memory::{count_backlog, count_link, count_request, count_response};
 use crate::admission::result_queue::RoomSlot;
 use crate::api::errors::{invalid_message, other_cluster};
+use crate::api::frames::{ENCODING, failure};
 use crate::api::is_for_peers;
 use crate::etcd::json_gateway::{is_json, metadata_of};
 use crate::observe::calls::{CountedCall, UNARY};
 use crate::service::SharedService;
 use crate::service::availability::needs_of;
 
-/// The header that names the compression of a request's messages.
-const ENCODING: &str = "grpc-encoding";
 /// The header that names the compressions which a caller accepts for responses.
 const ACCEPT_ENCODING: &str = "grpc-accept-encoding";
 
@@ -238,7 +236,7 @@ pub(crate) async fn supervise<F: Future<Output = Response>>(
             if let Some(stream) = &tracked {
                 stream.on_polled();
             }
-            // The library's frames hold whole messages, so the stream can end between any two.
+            // This may cut a message short. Clients continue on another stream all the same.
             let frame = match is_stream.then(|| end.as_mut().poll(context)) {
                 Some(Poll::Ready(error)) => Some(Ok(failure(&error))),
                 _ => ready!(Pin::new(&mut body).poll_frame(context)),

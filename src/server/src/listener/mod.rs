@@ -106,7 +106,7 @@ pub(crate) fn serve_ports(
 ) -> BoxFuture<'static, ()> {
     let ServerParts { service, routes, replica, tasks, stop } = shared;
     Box::pin(async move {
-        let cluster_id = service.upstream.cluster_id();
+        let cluster_id = service.upstream.cluster_id;
         let policy = PortPolicy { cluster_id, clients: ClientPolicy::Certificate, offers: Offers::All };
         let activity = Arc::clone(&service.activity);
         let health = HealthService { service: Arc::clone(&service), replica };

@@ -11,10 +11,10 @@ use futures_util::StreamExt as _;
 use http_body_util::{BodyStream, StreamBody};
 use tonic::Status;
 
-use super::fast_path::failure;
 use crate::admission::connection_info::ConnectionInfo;
 use crate::admission::queues::Queues;
 use crate::admission::stream_limit::StreamHolder;
+use crate::api::frames::failure;
 
 /// Middleware that limits the number of open streams of each gRPC method.
 ///

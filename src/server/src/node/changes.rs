@@ -10,7 +10,7 @@
 
 use std::sync::Arc;
 
-use consensusctl_kv::{Changes, Compacted, KeyRange, Store, Update, WATCH_RESPONSE_BYTES};
+use consensusctl_kv::{Store, Update};
 use consensusctl_node::{Handle, NodeError};
 use tokio::sync::{mpsc as async_mpsc, oneshot};
 
@@ -45,16 +45,14 @@ impl Publisher {
         async move { synced.await.map_err(|_| NodeError::Stopped) }
     }
 
-    /// Reads changes from revision `from` on out of the store, which also has changes that have left the buffer of
-    /// recent events.
-    pub(crate) async fn past(
+    /// Has `read` look into the store, which also has the changes that have left the buffer of recent events.
+    pub(crate) async fn read_past<T: Send + 'static>(
         &self,
         node: &Handle<Store>,
-        keys: KeyRange,
-        from: i64,
-    ) -> Result<Result<Changes, Compacted>, NodeError> {
+        read: impl FnOnce(&Store) -> T + Send + 'static,
+    ) -> Result<T, NodeError> {
         let _permit = self.past_reads.acquire().await.map_err(|_| NodeError::Stopped)?;
-        node.scan(move |store| store.changes(&keys, from, WATCH_RESPONSE_BYTES)).await
+        node.scan(move |state| read(state)).await
     }
 }
 

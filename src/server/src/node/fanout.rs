@@ -1,18 +1,16 @@
-//! [`Fanout`]: publishes changes, and wakes only the streams that they may concern.
+//! [`Fanout`]: publishes changes, and wakes only those who wait for them.
 //!
-//! Kubernetes has a stream for each kind of object, and a change concerns one of them. While a stream waits, it lends
-//! its [`Watches`] to the publisher, which moves them past other changes. So watches never fall behind by sleeping.
+//! Watch streams, lock waiters and observers all wait here. The index of [`Subscribers`] decides who is woken.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use consensusctl_coordination::WatchLoop;
-use consensusctl_kv::{EventBuffer, Update, Watches};
+use consensusctl_kv::{EventBuffer, KeyRange, QuietRevisions, SubscriberId, Subscribers, Update};
 use tokio::sync::{Notify, watch};
 use tokio::task::yield_now;
 use tokio::time::Instant;
 
-/// How many watch streams are woken at a time.
+/// How many subscribers are woken at a time.
 ///
 /// Waking them in groups lets the first responses go out while later ones are still being encoded. A group is large
 /// enough to amortize the cost of a system call.
@@ -24,72 +22,73 @@ const GROUP_SIZE: usize = 32;
 /// a quiet node would grow for hours, until its buffer is full.
 const RETENTION: Duration = Duration::from_secs(30);
 
-/// Buffers the store's latest changes, and wakes the subscribers that they may concern.
+/// Buffers the store's latest changes, and wakes the subscribers that they concern.
 #[derive(Debug, Default)]
 pub(crate) struct Fanout {
-    events: watch::Sender<EventBuffer>,
-    sleepers: Mutex<Vec<Weak<Sleeper>>>,
-    /// When changes expire next, and the last revision that expires then.
-    expiry: Mutex<Option<(Instant, i64)>>,
+    published: Mutex<Published>,
+    /// The revision up to which all changes were published. Each subscriber has a receiver.
+    through: watch::Sender<i64>,
 }
 
 #[derive(Debug, Default)]
-struct Sleeper {
-    watches: Mutex<Option<Watches>>,
-    wake: Notify,
+struct Published {
+    events: EventBuffer,
+    subscribers: Subscribers<Arc<Notify>>,
+    /// When changes expire next, and the last revision that expires then.
+    expiry: Option<(Instant, i64)>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-impl Fanout {
-    pub(crate) fn subscribe(&self) -> Subscriber {
-        let sleeper = Arc::default();
-        let mut all = lock(&self.sleepers);
-        all.retain(|sleeper| sleeper.strong_count() > 0);
-        all.push(Arc::downgrade(&sleeper));
-        Subscriber { events: self.events.subscribe(), sleeper }
-    }
-
-    pub(crate) fn has_subscribers(&self) -> bool {
-        !self.events.is_closed()
-    }
-
-    /// The revision up to which all changes were published.
-    pub(crate) fn through(&self) -> i64 {
-        self.events.borrow().through()
-    }
-
-    /// Waits until there are no subscribers.
-    pub(crate) async fn closed(&self) {
-        self.events.closed().await;
-    }
-
-    fn drop_expired(&self, events: &mut EventBuffer) {
+impl Published {
+    /// Adds updates, and returns whom they wake.
+    fn extend(&mut self, updates: impl IntoIterator<Item = Update>) -> Vec<Arc<Notify>> {
+        let Self { events, subscribers, expiry } = self;
         let now = Instant::now();
-        let mut expiry = lock(&self.expiry);
         if let Some((_, revision)) = expiry.take_if(|(at, _)| *at <= now) {
             events.drop_through(revision);
         }
         expiry.get_or_insert((now + RETENTION, events.through()));
+        let mut woken = Vec::new();
+        for update in updates {
+            subscribers.publish(&update, events.through(), |wake| woken.push(Arc::clone(wake)));
+            events.push(update);
+        }
+        woken
+    }
+}
+
+impl Fanout {
+    fn lock(&self) -> MutexGuard<'_, Published> {
+        self.published.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Adds a subscriber that follows no keys yet.
+    pub(crate) fn subscribe(self: &Arc<Self>) -> Subscriber {
+        let wake = Arc::<Notify>::default();
+        let Published { events, subscribers, .. } = &mut *self.lock();
+        let id = subscribers.subscribe(Arc::clone(&wake), events.through());
+        Subscriber { fanout: Arc::clone(self), id, wake, through: self.through.subscribe() }
+    }
+
+    pub(crate) fn has_subscribers(&self) -> bool {
+        !self.through.is_closed()
+    }
+
+    /// The revision up to which all changes were published.
+    pub(crate) fn through(&self) -> i64 {
+        self.lock().events.through()
+    }
+
+    /// Waits until there are no subscribers.
+    pub(crate) async fn closed(&self) {
+        self.through.closed().await;
     }
 
     /// Publishes updates. Only one task may call this method, and that task must await its completion.
     pub(crate) async fn publish(&self, updates: impl IntoIterator<Item = Update>) {
-        let permissions = self.events.borrow().permissions();
-        self.events.send_modify(|events| {
-            self.drop_expired(events);
-            updates.into_iter().for_each(|update| events.push(update));
-        });
-        let events = self.events.borrow().clone();
-        let may_sleep = |watches: &mut Watches| WatchLoop::sleep_through(watches, &events, permissions);
-        let mut sleepers = Vec::new();
-        lock(&self.sleepers).retain(|sleeper| sleeper.upgrade().map(|it| sleepers.push(it)).is_some());
-        // One that is awake finds the changes before it waits again.
-        sleepers.retain(|sleeper| !lock(&sleeper.watches).as_mut().is_none_or(may_sleep));
-        for (number, sleeper) in (1..).zip(sleepers) {
-            sleeper.wake.notify_one();
+        let woken = self.lock().extend(updates);
+        self.through.send_replace(self.through());
+        for (number, wake) in (1..).zip(woken) {
+            wake.notify_one();
             if number % GROUP_SIZE == 0 {
                 yield_now().await;
             }
@@ -97,37 +96,62 @@ impl Fanout {
     }
 }
 
-/// A subscription to the store's changes, held by one gRPC stream.
+/// A subscription to the store's changes, held by one call.
 pub(crate) struct Subscriber {
-    pub(crate) events: watch::Receiver<EventBuffer>,
-    sleeper: Arc<Sleeper>,
+    fanout: Arc<Fanout>,
+    id: SubscriberId,
+    wake: Arc<Notify>,
+    through: watch::Receiver<i64>,
 }
 
 impl Subscriber {
-    /// Waits for a change that may concern `watches`. The watches must already have handled all events that this
-    /// subscriber has seen. Cancel safe.
-    pub(crate) async fn changed(&self, watches: &mut Watches) {
-        *lock(&self.sleeper.watches) = Some(std::mem::take(watches));
-        let _loan = Loan(&self.sleeper, watches);
-        if !self.events.borrow().has_changed() {
-            self.sleeper.wake.notified().await;
-        }
+    /// Lets changes of `keys` wake this subscriber, until the result is dropped. Earlier changes are in the events of the
+    /// next [`look`](Self::look).
+    pub(crate) fn follow(&self, keys: KeyRange) -> FollowedKeys {
+        self.fanout.lock().subscribers.follow(self.id, &keys);
+        FollowedKeys { fanout: Arc::clone(&self.fanout), id: self.id, keys }
+    }
+
+    /// Returns the latest changes, and which revisions since the last look do not concern this subscriber.
+    pub(crate) fn look(&self) -> (EventBuffer, QuietRevisions) {
+        let Published { events, subscribers, .. } = &mut *self.fanout.lock();
+        (events.clone(), subscribers.look(self.id, events.through()))
+    }
+
+    /// Waits for an update after the last [`look`](Self::look) that concerns this subscriber. May end earlier. Cancel
+    /// safe.
+    pub(crate) async fn changed(&self) {
+        self.wake.notified().await;
+    }
+
+    /// Follows the revision up to which all changes were published.
+    pub(crate) fn progress(&self) -> watch::Receiver<i64> {
+        self.through.clone()
     }
 }
 
-/// A guard that lends a waiting stream's watches to the publisher, which advances them past irrelevant changes without
-/// waking the stream. Dropping the guard takes the watches back.
-struct Loan<'a>(&'a Sleeper, &'a mut Watches);
-
-impl Drop for Loan<'_> {
+impl Drop for Subscriber {
     fn drop(&mut self) {
-        *self.1 = lock(&self.0.watches).take().expect("only the loan takes them");
+        self.fanout.lock().subscribers.unsubscribe(self.id);
+    }
+}
+
+/// Keys whose changes wake a [`Subscriber`].
+pub(crate) struct FollowedKeys {
+    fanout: Arc<Fanout>,
+    id: SubscriberId,
+    keys: KeyRange,
+}
+
+impl Drop for FollowedKeys {
+    fn drop(&mut self) {
+        self.fanout.lock().subscribers.unfollow(self.id, &self.keys);
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use consensusctl_kv::{Change, Changes, KeyRange, KeyValue, WatchRequest};
+    use consensusctl_kv::{Change, Changes, KeyValue};
     use futures_util::FutureExt as _;
 
     use super::*;
@@ -142,7 +166,7 @@ mod tests {
         let fanout = Fanout::default();
         for revision in 1..100 {
             fanout.publish([put("a", revision)]).await;
-            let events = fanout.events.borrow().clone();
+            let events = fanout.lock().events.clone();
             assert!(events.has_all_from((revision - 10).max(1)));
             assert!(events.from(0).count() <= 20);
             tokio::time::advance(RETENTION / 10).await;
@@ -153,23 +177,18 @@ mod tests {
     async fn a_stream_sleeps_through_the_changes_of_other_keys_and_through_nothing_else() {
         for update in [put("a", 100), put("b1", 100), Update::Permissions, Update::Jump(100), Update::Jump(9)]
         {
-            let fanout = Fanout::default();
-            let mut watches = Watches::default();
+            let fanout = Arc::<Fanout>::default();
             let subscriber = fanout.subscribe();
-            for (key, end) in [("a", ""), ("b", "c")] {
-                let keys = KeyRange { key: key.into(), range_end: end.into() };
-                watches.create(WatchRequest { keys, ..WatchRequest::default() }, &EventBuffer::default());
-            }
-            let mut changed = Box::pin(subscriber.changed(&mut watches));
-            assert!(changed.as_mut().now_or_never().is_none());
+            let [_key, _range, cancelled] = [("a", ""), ("b", "c"), ("c", "")]
+                .map(|(key, end)| subscriber.follow(KeyRange { key: key.into(), range_end: end.into() }));
+            drop(cancelled);
             for revision in 1..100 {
                 fanout.publish([put("c", revision)]).await;
             }
-            assert!(changed.as_mut().now_or_never().is_none());
+            assert!(subscriber.changed().now_or_never().is_none());
             fanout.publish([update]).await;
-            assert!(changed.now_or_never().is_some());
-            watches.cancel(0);
-            assert_eq!(std::iter::from_fn(|| watches.next_response()).last().unwrap().revision, 99);
+            assert!(subscriber.changed().now_or_never().is_some());
+            assert_eq!(subscriber.look().1.extend(0), 99);
         }
     }
 }

@@ -2,8 +2,7 @@
 //!
 //! A node's own measure is too long if the node has restarted or was cut off since the last renewal.
 //!
-//! Peers limit the rate of a member's calls, and the member's link shares that limit. So all waiting questions share one
-//! round of calls, and clients cannot raise the rate of the rounds.
+//! All waiting questions share one round of calls, and one round is in progress at a time.
 
 use std::time::Duration;
 
@@ -13,21 +12,15 @@ use consensusctl_core::NodeId;
 use consensusctl_kv::Renewal;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
 use super::Handle;
-use super::peers::Peers;
 use crate::admission::queues::LEASE_QUESTIONS_PER_ROUND;
 use crate::api::errors::{CallKind, deadline_exceeded, node_error, stopped};
 
 /// When asking peers for a lease's remaining time, how long to wait for more answers after enough have arrived.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(100);
-
-/// The minimum time between two calls that ask a peer how much time leases have left.
-///
-/// The interval keeps this node within the peer's rate limit, even if it calls the peer at two addresses.
-const CALL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// The size limit for a peer's response, in bytes. The response has one remaining time for each requested lease.
 const MAX_ANSWER_BYTES: usize = 16 * LEASE_QUESTIONS_PER_ROUND;
@@ -49,7 +42,7 @@ impl LeaseClocks {
     /// Starts the task that asks the peers. Must be called within a tokio runtime.
     pub(super) fn start() -> Self {
         let (questions, waiting) = mpsc::channel(LEASE_QUESTIONS_PER_ROUND);
-        tokio::spawn(Poller::default().answer(waiting));
+        tokio::spawn(answer(waiting));
         Self { questions }
     }
 
@@ -82,75 +75,59 @@ pub(crate) async fn measure_leases(
     Ok(GetLeaseTimeResponse { remaining_ms })
 }
 
-/// The task that asks a node's peers for the remaining times of leases.
-#[derive(Default)]
-struct Poller {
-    peers: Peers,
+/// Answers requests for the remaining time of leases until the channel closes.
+///
+/// Requests are handled in batches, with one poll of the nodes per batch. A request is dropped without a reply if
+/// too few nodes report a time for its lease.
+async fn answer(mut waiting: mpsc::Receiver<Question>) {
+    let mut batch = Vec::new();
+    while waiting.recv_many(&mut batch, LEASE_QUESTIONS_PER_ROUND).await > 0 {
+        let node = batch[0].node.clone();
+        let polls = poll(&node, &batch).await;
+        for (question, poll) in batch.drain(..).zip(&polls) {
+            if let Some(remaining) = poll.remaining() {
+                // The caller may have given up.
+                let _ = question.reply.send(remaining);
+            }
+        }
+    }
 }
 
-impl Poller {
-    /// Answers requests for the remaining time of leases until the channel closes.
-    ///
-    /// Requests are handled in batches, with one poll of the nodes per batch. A request is dropped without a reply if
-    /// too few nodes report a time for its lease.
-    async fn answer(self, mut waiting: mpsc::Receiver<Question>) {
-        let mut batch = Vec::new();
-        while waiting.recv_many(&mut batch, LEASE_QUESTIONS_PER_ROUND).await > 0 {
-            let next_call = Instant::now() + CALL_INTERVAL;
-            let node = batch[0].node.clone();
-            let polls = self.poll(&node, &batch).await;
-            for (question, poll) in batch.drain(..).zip(&polls) {
-                if let Some(remaining) = poll.remaining() {
-                    // The caller may have given up.
-                    let _ = question.reply.send(remaining);
-                }
-            }
-            if polls[0].deciders() != [node.id()] {
-                sleep_until(next_call).await;
-            }
+/// Asks the nodes that decide on lease expiry for the remaining times of leases. Returns the collected answers for
+/// each of `questions`, in order.
+async fn poll(node: &Handle, questions: &[Question]) -> Vec<LeaseTimePoll> {
+    let leader = node.status(false).await.ok().and_then(|status| status.replica.leader);
+    let empty = LeaseTimePoll::new(node.fault_model(), &node.configuration(), leader);
+    node.shared.lease_deciders.retain(empty.deciders());
+    let renewals = questions.iter().map(|Question { renewal, .. }| LeaseRenewal {
+        lease: renewal.lease,
+        renewal: renewal.number,
+        ttl: renewal.ttl,
+    });
+    let request = GetLeaseTimeRequest { renewals: renewals.collect() };
+    let mut answers: FuturesUnordered<_> =
+        empty.deciders().iter().map(|id| ask(node, *id, &request)).collect();
+    let mut polls = vec![empty; questions.len()];
+    let mut deadline = Instant::now() + node.request_timeout();
+    while let Ok(Some(answer)) = timeout_at(deadline, answers.next()).await {
+        for (poll, millis) in polls.iter_mut().zip(answer.unwrap_or_default().remaining_ms) {
+            poll.on_answer(Duration::from_millis(millis));
+        }
+        if polls.iter().all(|poll| poll.remaining().is_some()) {
+            deadline = deadline.min(Instant::now() + STRAGGLER_TIMEOUT);
         }
     }
+    polls
+}
 
-    /// Asks the nodes that decide on lease expiry for the remaining times of leases. Returns the collected answers for
-    /// each of `questions`, in order.
-    async fn poll(&self, node: &Handle, questions: &[Question]) -> Vec<LeaseTimePoll> {
-        let leader = node.status(false).await.ok().and_then(|status| status.replica.leader);
-        let empty = LeaseTimePoll::new(node.fault_model(), &node.configuration(), leader);
-        self.peers.retain(empty.deciders());
-        let renewals = questions.iter().map(|Question { renewal, .. }| LeaseRenewal {
-            lease: renewal.lease,
-            renewal: renewal.number,
-            ttl: renewal.ttl,
-        });
-        let request = GetLeaseTimeRequest { renewals: renewals.collect() };
-        let mut answers: FuturesUnordered<_> =
-            empty.deciders().iter().map(|id| self.ask(node, *id, &request)).collect();
-        let mut polls = vec![empty; questions.len()];
-        let mut deadline = Instant::now() + node.request_timeout();
-        while let Ok(Some(answer)) = timeout_at(deadline, answers.next()).await {
-            for (poll, millis) in polls.iter_mut().zip(answer.unwrap_or_default().remaining_ms) {
-                poll.on_answer(Duration::from_millis(millis));
-            }
-            if polls.iter().all(|poll| poll.remaining().is_some()) {
-                deadline = deadline.min(Instant::now() + STRAGGLER_TIMEOUT);
-            }
-        }
-        polls
+async fn ask(node: &Handle, id: NodeId, request: &GetLeaseTimeRequest) -> Option<GetLeaseTimeResponse> {
+    if id == node.id() {
+        return measure_leases(node, request).await.ok();
     }
-
-    async fn ask(
-        &self,
-        node: &Handle,
-        id: NodeId,
-        request: &GetLeaseTimeRequest,
-    ) -> Option<GetLeaseTimeResponse> {
-        if id == node.id() {
-            return measure_leases(node, request).await.ok();
-        }
-        self.peers
-            .ask(node, id, |peer| async move {
-                peer.max_decoding_message_size(MAX_ANSWER_BYTES).get_lease_time(request.clone()).await
-            })
-            .await
-    }
+    node.shared
+        .lease_deciders
+        .ask(node, id, |peer| async move {
+            peer.max_decoding_message_size(MAX_ANSWER_BYTES).get_lease_time(request.clone()).await
+        })
+        .await
 }

@@ -16,6 +16,7 @@ mod maintenance;
 pub(crate) mod membership;
 mod peers;
 mod problem_log;
+pub(crate) mod renewals;
 pub(crate) mod revocations;
 
 use std::collections::BTreeMap;
@@ -42,6 +43,7 @@ use consensusctl_telemetry::{
 use lease_time::LeaseClocks;
 use leases::RemainingTime;
 use maintenance::LogGrowth;
+use peers::Peers;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::admission::budget::log_reached;
@@ -126,6 +128,7 @@ impl Node {
             publisher: publisher.clone(),
             leases,
             lease_clocks: LeaseClocks::start(),
+            lease_deciders: Peers::default(),
             settings,
             unusable_files: watch::Sender::default(),
             queues: watch::Sender::default(),
@@ -259,6 +262,8 @@ struct Shared {
     publisher: Publisher,
     leases: mpsc::Sender<RemainingTime>,
     lease_clocks: LeaseClocks,
+    /// The connections to the nodes that decide when leases end.
+    lease_deciders: Peers,
     settings: watch::Sender<LocalSettings>,
     unusable_files: watch::Sender<Option<String>>,
     /// The queues and limits of the server that serves the node.
@@ -303,6 +308,11 @@ impl Handle {
     /// Whether auth is enabled, as of the last slot that this node has executed.
     pub(crate) fn needs_login(&self) -> bool {
         self.shared.store_status.borrow().needs_login
+    }
+
+    /// The store's revision, as of the last slot that this node has executed.
+    pub(crate) fn revision(&self) -> i64 {
+        self.shared.store_status.borrow().revision
     }
 
     /// The number of leases.

@@ -1,6 +1,7 @@
 //! [`Peers`]: the connections over which a node makes control calls to other members.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use consensusctl_client::proto::pb::control::control_service_client::ControlServiceClient;
@@ -20,8 +21,16 @@ type Peer = (NodeId, String);
 #[derive(Default)]
 pub(super) struct Peers(Mutex<BTreeMap<Peer, PeerConnection>>);
 
+impl fmt::Debug for Peers {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_list().entries(self.channels().keys()).finish()
+    }
+}
+
 struct PeerConnection {
     channel: Channel,
+    /// Whether the member's last call was answered on this connection.
+    has_answered: bool,
     /// Completes when the peer's certificate is no longer accepted.
     distrusted: BoxFuture<'static, ()>,
 }
@@ -34,7 +43,7 @@ impl Peers {
         });
     }
 
-    /// Makes a `call` at all addresses of the member `id`, and returns the first answer.
+    /// Makes a `call` to the member `id` where it has answered last, or else at all its addresses. Returns the first answer.
     pub(super) async fn ask<T, F>(
         &self,
         node: &Handle,
@@ -48,18 +57,31 @@ impl Peers {
         let ask_at = |address| async move {
             let peer = (id, address);
             let answer = call(ControlServiceClient::new(self.channel(node, &peer)?)).await;
+            let mut channels = self.channels();
             if answer.is_err() {
                 // This node's certificate may have changed.
-                self.channels().remove(&peer);
+                channels.remove(&peer);
+            } else if let Some(connection) = channels.get_mut(&peer) {
+                connection.has_answered = true;
             }
             Some(answer.ok()?.into_inner())
         };
-        let mut answers: FuturesUnordered<_> = node.addresses_of(id).into_iter().map(ask_at).collect();
+        let mut addresses = node.addresses_of(id);
+        if let Some(address) = addresses.iter().find(|address| self.take_answered(&(id, (*address).clone())))
+        {
+            addresses = [address.clone()].into();
+        }
+        let mut answers: FuturesUnordered<_> = addresses.into_iter().map(ask_at).collect();
         loop {
             if let Some(answer) = answers.next().await? {
                 return Some(answer);
             }
         }
+    }
+
+    /// Whether `peer` has answered the last call. Forgets that, because the next call may get no answer.
+    fn take_answered(&self, peer: &Peer) -> bool {
+        self.channels().get_mut(peer).is_some_and(|connection| std::mem::take(&mut connection.has_answered))
     }
 
     fn channel(&self, node: &Handle, peer @ (id, address): &Peer) -> Option<Channel> {
@@ -77,7 +99,7 @@ impl Peers {
         let channel = endpoint.connect_lazy();
         channels.insert(
             peer.clone(),
-            PeerConnection { channel: channel.clone(), distrusted: distrusted.boxed() },
+            PeerConnection { channel: channel.clone(), has_answered: false, distrusted: distrusted.boxed() },
         );
         Some(channel)
     }

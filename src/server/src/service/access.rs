@@ -10,16 +10,19 @@ use super::SharedService;
 use super::caller::Caller;
 use crate::admission::fair_queue::Permit;
 use crate::admission::queues::AnsweredBy;
+use crate::api::deadline::Deadline;
 use crate::api::errors::{store_error, store_error_of};
 use crate::api::flow::Flow;
 use crate::observe::{audit, printable};
-use crate::upstream::identity::UserIdentity;
-use crate::upstream::{CallerAccess, RequestTicket};
+use crate::upstream::identities::UserIdentity;
+use crate::upstream::store::{CallerAccess, RequestTicket};
 
 impl SharedService {
     /// The caller's identity. Refuses a caller without a login while auth is known to be enabled.
     pub(crate) async fn identify(&self, caller: &Caller) -> Result<UserIdentity, Status> {
-        if let Some(subject) = caller.subject.filter(|subject| self.upstream.is_outsider(*subject)) {
+        if let (Some(subject), Some(replica)) = (caller.subject, &self.upstream.replica)
+            && replica.is_outsider(subject)
+        {
             return Err(Status::permission_denied(format!(
                 "{}: this is the certificate of {subject}, which is no member",
                 KvError::PermissionDenied
@@ -79,7 +82,7 @@ impl SharedService {
     pub(super) fn flow_of(&self, caller: &Caller, identity: &UserIdentity) -> Option<Flow> {
         let flow = caller.flow.as_ref()?;
         // While auth is disabled, anyone can make up names.
-        let user = identity.user().filter(|_| self.upstream.needs_login());
+        let user = identity.user().filter(|_| self.upstream.identities.needs_login());
         Some(user.map_or_else(|| flow.clone(), |user| flow.as_user(user)))
     }
 
@@ -114,6 +117,7 @@ impl SharedService {
             self.upstream.catch_up(freshness).await?;
             verdict = self
                 .upstream
+                .store
                 .read_nearest(op.clone(), RequestTicket::unqueued(identity.clone()))
                 .await
                 .map(drop);
@@ -126,7 +130,8 @@ impl SharedService {
 
     /// Whether the caller's certificate alone allows `action`.
     fn is_open(&self, caller: &Caller, action: &Action) -> bool {
-        caller.subject.is_some_and(|subject| self.upstream.is_open_to(subject, action))
+        let replica = self.upstream.replica.as_ref();
+        caller.subject.zip(replica).is_some_and(|(subject, replica)| replica.is_open_to(subject, action))
     }
 
     /// Checks a user's password, and returns the text of a token with the header for the response.
@@ -134,10 +139,11 @@ impl SharedService {
         &self,
         caller: &Caller,
         user: User,
+        deadline: Deadline,
     ) -> Result<(String, pb::ResponseHeader), Status> {
         let name = user.name.clone();
         let lifetime = self.settings.token_lifetime_seconds;
-        self.authenticator.log_in(user, lifetime, caller.flow.as_ref()).await.map_err(|refusal| {
+        self.authenticator.log_in(user, lifetime, caller.flow.as_ref(), deadline).await.map_err(|refusal| {
             if store_error_of(&refusal) == Some(KvError::AuthFailed) {
                 audit::failed_login(Some(&name), &self.describe(caller));
             }
@@ -157,7 +163,7 @@ impl SharedService {
     /// Hashing is expensive, so this first checks that `caller` is allowed to set passwords.
     pub(crate) async fn hash_password(&self, caller: &Caller, password: String) -> Result<Password, Status> {
         self.authorize(caller, Action::SetPassword).await?;
-        self.queues.logins.run(caller.flow.as_ref(), hash_password(password), |_| None).await
+        self.queues.logins.run(caller.flow.as_ref(), hash_password(password), |_| false).await
     }
 
     /// Returns a handle with which the upstream (the node's or gateway's backend) can authenticate and authorize

@@ -13,35 +13,43 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use consensusctl_client::proto::pb::etcdserverpb::ResponseHeader;
 use consensusctl_client::proto::{Bearer, MAX_NAME_BYTES};
 use consensusctl_client::{User, hash_password_with_salt, sign_token, unix_seconds};
 use consensusctl_coordination::Freshness;
 use consensusctl_kv::{
-    Action, AuthOp, AuthResponse, AuthResult, Challenge, Command, KeyDerivation, KvError, Op, ROOT, Response,
+    Action, AuthOp, AuthResponse, Challenge, Command, KeyDerivation, KvError, Op, ROOT, Response,
 };
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
-use crate::admission::logins::LoginPause;
 use crate::admission::queues::Queues;
 use crate::api::claim::UserClaim;
-use crate::api::errors::{ExecuteResult, client_error, mismatch, store_error, store_error_of};
+use crate::api::deadline::Deadline;
+use crate::api::errors::{
+    CallKind, ExecuteResult, client_error, deadline_exceeded, mismatch, store_error, store_error_of,
+};
 use crate::api::flow::Flow;
-use crate::upstream::identity::UserIdentity;
+use crate::upstream::Upstream;
+use crate::upstream::identities::{ImportedPasswords, UserIdentity};
 use crate::upstream::read_points::RECHECK;
-use crate::upstream::{ImportedPasswords, RequestTicket, Upstream};
+use crate::upstream::store::RequestTicket;
 
 /// The maximum number of auth tokens in a port's cache. The limit applies separately to valid and invalid tokens.
 const MAX_TOKENS: usize = 16_384;
+
+/// A login is not begun in the last quarter of its caller's time, up to this long. Otherwise, a long queue would serve only
+/// callers who are about to leave.
+const LOGIN_TIME: Duration = Duration::from_secs(1);
 
 /// The text of a token.
 type TokenText = Arc<[u8]>;
 
 /// Checks the passwords and tokens of a port's callers, and caches the results for tokens.
 pub(super) struct Authenticator {
-    upstream: Arc<dyn Upstream>,
+    upstream: Arc<Upstream>,
     queues: Arc<Queues>,
     tokens: Mutex<Tokens>,
 }
@@ -62,6 +70,17 @@ enum TokenStatus {
     Invalid,
     /// The token was found to be invalid just now.
     Refuted,
+    /// Like `Refuted`, but the token's key was not tested, so this was no guess.
+    Outdated,
+}
+
+/// How a test of a password has ended.
+enum LoginOutcome {
+    /// The text of a token, and the header for the response.
+    Accepted(String, ResponseHeader),
+    Wrong,
+    /// The user's key is from etcd's snapshot, and the password was not tested.
+    Imported((Challenge, KeyDerivation)),
 }
 
 impl Tokens {
@@ -99,7 +118,7 @@ impl Tokens {
 }
 
 impl Authenticator {
-    pub(super) fn new(upstream: Arc<dyn Upstream>, queues: Arc<Queues>) -> Self {
+    pub(super) fn new(upstream: Arc<Upstream>, queues: Arc<Queues>) -> Self {
         Self { upstream, queues, tokens: Mutex::default() }
     }
 
@@ -110,7 +129,9 @@ impl Authenticator {
         flow: Option<&Flow>,
     ) -> Result<UserIdentity, Status> {
         let refusal = match claim {
-            UserClaim::Certificate(name) => return Ok(self.upstream.identity_of_certificate(name.clone())),
+            UserClaim::Certificate(name) => {
+                return Ok(self.upstream.identities.identity_of_certificate(name.clone()));
+            }
             UserClaim::Anonymous => KvError::UserEmpty,
             UserClaim::Token(text) => {
                 let verdict = match self.known(text.as_bytes()) {
@@ -129,12 +150,12 @@ impl Authenticator {
                 }
             }
         };
-        let may_be_anonymous = match claim {
-            UserClaim::Token(_) => self.upstream.ignores_invalid_tokens(),
-            _ => !self.upstream.needs_login(),
-        };
+        // Auth may have been enabled without a gateway's knowledge. The store would then refuse an invalid token, too, but
+        // with the error for a missing one.
+        let is_informed = self.upstream.replica.is_some() || matches!(claim, UserClaim::Anonymous);
+        let may_be_anonymous = is_informed && !self.upstream.identities.needs_login();
         // Auth may have been disabled a moment ago.
-        if !may_be_anonymous && Box::pin(self.upstream.read_points().next()).await?.auth.enabled {
+        if !may_be_anonymous && Box::pin(self.upstream.read_points.next()).await?.auth.enabled {
             return Err(store_error(refusal));
         }
         Ok(UserIdentity::default())
@@ -183,7 +204,7 @@ impl Authenticator {
             self.upstream.catch_up(freshness).await?;
             let is_last = freshness == Freshness::Current;
             match self.attempt(Arc::clone(&text), bearer.clone(), flow, is_last).await? {
-                TokenStatus::Refuted => {}
+                TokenStatus::Refuted | TokenStatus::Outdated => {}
                 verdict => return Ok(verdict),
             }
         }
@@ -207,43 +228,42 @@ impl Authenticator {
             if let Some(known) = this.known(&text) {
                 return Ok(known);
             }
-            let Some(identity) = this.upstream.identity_of_bearer(bearer) else {
+            let is_outdated = this.is_outdated(&bearer).await?;
+            let Some(identity) = this.upstream.identities.identity_of_bearer(bearer) else {
                 return Ok(TokenStatus::Invalid);
             };
-            let verdict = this.verify(identity).await?;
+            let verdict = if is_outdated { TokenStatus::Outdated } else { this.verify(identity).await? };
             if is_last || matches!(verdict, TokenStatus::Valid(_)) {
                 this.tokens().record(text, &verdict);
             }
             Ok::<_, Status>(verdict)
         };
-        self.queues
-            .logins
-            .run(flow, check, |verdict| {
-                matches!(verdict, Ok(TokenStatus::Refuted)).then_some(LoginPause::Failure)
-            })
-            .await?
+        self.queues.logins.run(flow, check, |verdict| matches!(verdict, Ok(TokenStatus::Refuted))).await?
+    }
+
+    /// Whether public facts show that a token has ended. Its key must then not be tested, because the answer is not delayed.
+    async fn is_outdated(&self, bearer: &Bearer) -> Result<bool, Status> {
+        let Bearer::Token(token) = bearer else { return Ok(false) };
+        let challenge = self.challenge_if_enabled(token.user()).await?;
+        Ok(challenge.is_some_and(|(challenge, _)| token.is_outdated(&challenge, unix_seconds())))
     }
 
     /// Checks the identity of a token.
     async fn verify(&self, identity: UserIdentity) -> Result<TokenStatus, Status> {
-        if let ImportedPasswords::Replace = self.upstream.imported_passwords()
+        if let ImportedPasswords::Replace = self.upstream.identities.imported_passwords()
             && let Some(name) = identity.user()
-            && self.has_imported_password(name).await?
+            && let Some((_, KeyDerivation::Bcrypt { .. })) = self.challenge_if_enabled(name).await?
         {
             return Ok(TokenStatus::Refuted);
         }
         self.ask_store(identity).await
     }
 
-    /// Whether auth is enabled, and the key of this user follows from etcd's snapshot.
-    async fn has_imported_password(&self, name: &str) -> Result<bool, Status> {
-        let op = Op::Auth(AuthOp::Challenge(name.to_owned()));
-        match self.upstream.read_nearest(op, RequestTicket::default()).await {
-            Ok((response, _)) => Ok(matches!(
-                response,
-                Response::Auth(AuthResponse { result: AuthResult::BcryptChallenge(..), .. })
-            )),
-            Err(status) if store_error_of(&status) == Some(KvError::AuthNotEnabled) => Ok(false),
+    /// The challenge for the user `name` in the nearest state; `None` while auth is disabled.
+    async fn challenge_if_enabled(&self, name: &str) -> Result<Option<(Challenge, KeyDerivation)>, Status> {
+        match self.parsed_challenge(name).await {
+            Ok((challenge, _)) => Ok(Some(challenge)),
+            Err(status) if store_error_of(&status) == Some(KvError::AuthNotEnabled) => Ok(None),
             Err(status) => Err(status),
         }
     }
@@ -251,7 +271,7 @@ impl Authenticator {
     /// Asks the store whether it accepts an identity.
     async fn ask_store(&self, identity: UserIdentity) -> Result<TokenStatus, Status> {
         let op = Op::Auth(AuthOp::Check(Action::LogIn));
-        match self.upstream.read_nearest(op, RequestTicket::unqueued(identity.clone())).await {
+        match self.upstream.store.read_nearest(op, RequestTicket::unqueued(identity.clone())).await {
             Ok(_) => Ok(TokenStatus::Valid(identity)),
             Err(status) if store_error_of(&status).is_some_and(KvError::is_denial) => {
                 Ok(TokenStatus::Refuted)
@@ -266,31 +286,56 @@ impl Authenticator {
         user: User,
         lifetime: u64,
         flow: Option<&Flow>,
+        deadline: Deadline,
     ) -> Result<(String, ResponseHeader), Status> {
-        let (mut challenge, mut header) = self.parsed_challenge(&user.name, flow).await?;
+        let latest_start =
+            deadline.time_left().map(|time| Instant::now() + time.saturating_sub(LOGIN_TIME.min(time / 4)));
+        let mut tests_imported = false;
+        loop {
+            self.prepare_challenge(&user.name).await?;
+            let waiting = self.queues.logins.acquire(flow);
+            let permit = match latest_start {
+                Some(at) => {
+                    timeout_at(at, waiting).await.map_err(|_| deadline_exceeded(false, CallKind::Read))?
+                }
+                None => waiting.await,
+            };
+            let test = Arc::clone(self).test_password(user.clone(), lifetime, tests_imported);
+            match permit.run(test, |outcome| matches!(outcome, Ok(LoginOutcome::Wrong))).await?? {
+                LoginOutcome::Accepted(token, header) => return Ok((token, header)),
+                LoginOutcome::Wrong => return Err(store_error(KvError::AuthFailed)),
+                LoginOutcome::Imported(challenge) => {
+                    Box::pin(self.replace_imported_password(user.clone(), challenge, flow)).await?;
+                    tests_imported = true;
+                }
+            }
+        }
+    }
+
+    /// Makes a token from a password, and tests it.
+    async fn test_password(
+        self: Arc<Self>,
+        user: User,
+        lifetime: u64,
+        tests_imported: bool,
+    ) -> Result<LoginOutcome, Status> {
+        let (challenge, header) = self.parsed_challenge(&user.name).await?;
         // An imported user may have the empty password.
         if user.password.is_empty() {
             return Err(store_error(KvError::AuthFailed));
         }
-        if let (_, KeyDerivation::Bcrypt { .. }) = challenge {
-            Box::pin(self.replace_imported_password(user.clone(), challenge, flow)).await?;
-            (challenge, header) = self.parsed_challenge(&user.name, flow).await?;
+        if let (_, KeyDerivation::Bcrypt { .. }) = challenge
+            && !tests_imported
+        {
+            return Ok(LoginOutcome::Imported(challenge));
         }
-        let this = Arc::clone(self);
-        let check = async move {
-            let bearer = Bearer::Token(sign_token(user, challenge, lifetime).await);
-            let text = bearer.to_text();
-            let verdict = this.verify(this.upstream.identity_of_bearer(bearer).unwrap_or_default()).await?;
-            let TokenStatus::Valid(_) = verdict else { return Ok(None) };
-            this.tokens().record(text.as_bytes().into(), &verdict);
-            Ok::<_, Status>(Some(text))
-        };
-        let token = self
-            .queues
-            .logins
-            .run(flow, check, |token| matches!(token, Ok(None)).then_some(LoginPause::Failure))
-            .await??;
-        Ok((token.ok_or_else(|| store_error(KvError::AuthFailed))?, header))
+        let bearer = Bearer::Token(sign_token(user, challenge, lifetime).await);
+        let text = bearer.to_text();
+        let verdict =
+            self.verify(self.upstream.identities.identity_of_bearer(bearer).unwrap_or_default()).await?;
+        let TokenStatus::Valid(_) = verdict else { return Ok(LoginOutcome::Wrong) };
+        self.tokens().record(text.as_bytes().into(), &verdict);
+        Ok(LoginOutcome::Accepted(text, header))
     }
 
     /// Gives an imported user a key that follows only from the password, if that is right.
@@ -304,13 +349,12 @@ impl Authenticator {
     ) -> Result<(), Status> {
         /// For how many seconds the token is valid with which the password is tested.
         const TEST_LIFETIME: u64 = 3600;
-        match self.upstream.imported_passwords() {
+        match self.upstream.identities.imported_passwords() {
             ImportedPasswords::Replace => {}
             ImportedPasswords::Forward(client) => {
                 let client = client.clone();
                 let forward = async move { client.replace_imported_password(&user).await };
-                let pause = |done: &Result<_, _>| done.is_err().then_some(LoginPause::Failure);
-                return self.queues.logins.run(flow, forward, pause).await?.map_err(client_error);
+                return self.queues.logins.run(flow, forward, Result::is_err).await?.map_err(client_error);
             }
             ImportedPasswords::Keep => return Ok(()),
         }
@@ -320,24 +364,24 @@ impl Authenticator {
             // With the old salt, concurrent logins derive the same key, and so keep each other's tokens valid.
             let password = hash_password_with_salt(user.password.clone(), challenge.0.salt).await;
             let bearer = Bearer::Token(sign_token(user, challenge, TEST_LIFETIME).await);
-            let verdict =
-                this.ask_store(this.upstream.identity_of_bearer(bearer).unwrap_or_default()).await?;
+            let verdict = this
+                .ask_store(this.upstream.identities.identity_of_bearer(bearer).unwrap_or_default())
+                .await?;
             Ok::<_, Status>(matches!(verdict, TokenStatus::Valid(_)).then_some(password))
         };
-        let pause = |password: &Result<_, _>| matches!(password, Ok(None)).then_some(LoginPause::Failure);
-        let Some(password) = self.queues.logins.run(flow, check, pause).await?? else { return Ok(()) };
+        let is_wrong = |password: &Result<_, _>| matches!(password, Ok(None));
+        let Some(password) = self.queues.logins.run(flow, check, is_wrong).await?? else { return Ok(()) };
         let command = Command { session: None, op: Op::Auth(AuthOp::SetPassword { name, password }) };
-        let root = self.upstream.identity_of_certificate(ROOT.to_owned());
-        self.upstream.execute(command, RequestTicket::unqueued(root)).await.map(drop)
+        let root = self.upstream.identities.identity_of_certificate(ROOT.to_owned());
+        self.upstream.store.execute(command, RequestTicket::unqueued(root)).await.map(drop)
     }
 
-    /// The [challenge](Self::challenge) for the user `name`, with the header for the response.
+    /// The [challenge](Self::challenge) for the user `name` in the nearest state, with the header for the response.
     async fn parsed_challenge(
         &self,
         name: &str,
-        flow: Option<&Flow>,
     ) -> Result<((Challenge, KeyDerivation), ResponseHeader), Status> {
-        let (response, header) = self.challenge(name.to_owned(), flow).await?;
+        let (response, header) = self.read_challenge(name.to_owned()).await?;
         let Response::Auth(AuthResponse { revision, result }) = &response else {
             return Err(mismatch(&response));
         };
@@ -347,10 +391,29 @@ impl Authenticator {
     /// Returns the login challenge for the user `name`: the data that a client needs, besides the password, to create a
     /// token.
     pub(super) async fn challenge(&self, name: String, flow: Option<&Flow>) -> ExecuteResult {
+        self.prepare_challenge(&name).await?;
+        let read = self.read_challenge(name);
+        if self.upstream.replica.is_some() {
+            return read.await;
+        }
+        // Anyone may ask, and a gateway asks the cluster each time.
+        self.queues.logins.run(flow, read, |_| false).await?
+    }
+
+    /// Waits until the nearest state has the challenge for the user `name`.
+    async fn prepare_challenge(&self, name: &str) -> Result<(), Status> {
         if name.len() > MAX_NAME_BYTES {
             return Err(store_error(KvError::AuthFailed));
         }
-        self.upstream.challenge(name, flow).await
+        // A quarantined node cannot catch up. Every other node checks the token against its own state.
+        let freshness =
+            if self.upstream.is_quarantined() { Freshness::SinceStart } else { Freshness::Current };
+        self.upstream.catch_up(freshness).await
+    }
+
+    fn read_challenge(&self, name: String) -> impl Future<Output = ExecuteResult> + use<> {
+        let store = Arc::clone(&self.upstream.store);
+        async move { store.read_nearest(Op::Auth(AuthOp::Challenge(name)), RequestTicket::default()).await }
     }
 
     fn tokens(&self) -> MutexGuard<'_, Tokens> {

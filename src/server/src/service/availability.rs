@@ -48,14 +48,14 @@ pub(crate) fn needs_of(path: &str, headers: &HeaderMap) -> CallNeeds {
 /// Tracks whether this node or gateway keeps up with the cluster.
 pub(crate) struct AvailabilityMonitor {
     sampler: Sampler<Availability>,
-    upstream: Arc<dyn Upstream>,
+    upstream: Arc<Upstream>,
     started: Instant,
 }
 
 impl AvailabilityMonitor {
     /// Starts monitoring the availability of `upstream`. Must be called within a tokio runtime.
-    pub(super) fn start(upstream: Arc<dyn Upstream>) -> Self {
-        let sampler = Arc::clone(&upstream).observe_availability();
+    pub(super) fn start(upstream: Arc<Upstream>) -> Self {
+        let sampler = Arc::clone(&upstream.reports).observe_availability();
         Self { sampler, upstream, started: Instant::now() }
     }
 
@@ -117,7 +117,7 @@ impl AvailabilityMonitor {
 
     /// Returns how long a new call waits for the server to become available before the call is refused.
     fn patience(&self, call: CallNeeds, availability: &Availability) -> Duration {
-        if call.kind.is_open_ended() && self.upstream.read_points().first().is_none() {
+        if call.kind.is_open_ended() && self.upstream.read_points.first().is_none() {
             STARTUP_WAIT.saturating_sub(self.started.elapsed()).max(ELECTION_WAIT)
         } else if call.kind.is_open_ended() || availability.ends(call).is_none() {
             ELECTION_WAIT

@@ -99,18 +99,20 @@ impl SharedService {
         answer: Pin<&mut impl Future<Output = Result<T, Status>>>,
     ) -> Result<T, Status> {
         let Some(time_left) = Deadline::of(metadata).time_left() else { return answer.await };
-        match timeout(time_left, answer).await {
-            Ok(answer) => answer,
-            Err(_) => Err(deadline_exceeded(self.upstream.blames_timeout_on_leader().await, kind)),
+        if let Ok(answer) = timeout(time_left, answer).await {
+            return answer;
         }
+        // At a gateway, that there is no leader would only be one replica's claim.
+        let Some(replica) = &self.upstream.replica else { return Err(deadline_exceeded(false, kind)) };
+        Err(deadline_exceeded(Box::pin(replica.blames_timeout_on_leader()).await, kind))
     }
 
     /// Begins the span of a call, if spans are exported.
     fn span(&self, op: &Op, metadata: &MetadataMap) -> Option<Box<RequestSpan>> {
         RequestSpan::begin(metadata, || {
-            let cluster_id = format!("{:016x}", self.upstream.cluster_id());
+            let cluster_id = format!("{:016x}", self.upstream.cluster_id);
             let cluster = KeyValue::new("consensusctl.cluster.id", cluster_id);
-            let server = KeyValue::new("consensusctl.server", self.upstream.name());
+            let server = KeyValue::new("consensusctl.server", self.upstream.name.clone());
             (operation_name(op), vec![cluster, server])
         })
     }

@@ -71,7 +71,8 @@ impl SharedService {
                 memory.max_result_bytes() >> 20
             )));
         }
-        let own_bytes = if self.upstream.writes_share_values() {
+        let own_bytes = if self.upstream.replica.as_ref().is_some_and(|replica| replica.writes_share_values())
+        {
             count_keys(&answer.0) * KeyValue::SHARING_BYTES
         } else {
             bytes

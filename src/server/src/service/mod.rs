@@ -32,7 +32,7 @@ use crate::upstream::Upstream;
 
 /// Authenticates, queues and executes requests for all gRPC services of a server.
 pub(crate) struct SharedService {
-    pub(crate) upstream: Arc<dyn Upstream>,
+    pub(crate) upstream: Arc<Upstream>,
     pub(crate) queues: Arc<Queues>,
     pub(crate) settings: ApiSettings,
     pub(crate) activity: Arc<Activity>,
@@ -43,7 +43,7 @@ pub(crate) struct SharedService {
 impl SharedService {
     /// Creates the service of a server, and starts to monitor its availability. Must be called within a tokio runtime.
     pub(crate) fn start(
-        upstream: Arc<dyn Upstream>,
+        upstream: Arc<Upstream>,
         queues: Arc<Queues>,
         settings: ApiSettings,
         activity: Arc<Activity>,
@@ -61,6 +61,6 @@ impl SharedService {
 
     /// The caller who has sent this metadata on this connection.
     pub(crate) fn caller_with(&self, metadata: &MetadataMap, connection: Option<&ConnectionInfo>) -> Caller {
-        Caller::new(metadata, connection, self.upstream.vouches_for_certificates())
+        Caller::new(metadata, connection, self.upstream.identities.vouches_for_certificates())
     }
 }

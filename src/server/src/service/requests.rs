@@ -9,7 +9,7 @@ use consensusctl_client::proto::Header;
 use consensusctl_coordination::Freshness;
 use consensusctl_kv::{
     AuthOp, AuthResponse, AuthResult, Command, KvError, Op, RangeResponse, Response, TxnOp, TxnOpResponse,
-    TxnRequest, validate,
+    TxnRequest, UNCOUNTED, count_request, expensive_work, validate,
 };
 use futures_util::FutureExt as _;
 use tonic::Status;
@@ -18,14 +18,13 @@ use super::SharedService;
 use super::caller::Caller;
 use crate::admission::fair_queue::Permit;
 use crate::admission::queues::AnsweredBy;
-use crate::admission::work::{UNCOUNTED, count_request, expensive_work};
 use crate::api::claim::UserClaim;
 use crate::api::errors::{ExecuteResult, store_error};
 use crate::api::flow::Flow;
 use crate::observe::audit;
-use crate::upstream::RequestTicket;
-use crate::upstream::identity::UserIdentity;
+use crate::upstream::identities::UserIdentity;
 use crate::upstream::read_points::ReadPoint;
+use crate::upstream::store::RequestTicket;
 
 impl SharedService {
     /// Orders and executes a command. `bytes` is the size of the request.
@@ -38,7 +37,7 @@ impl SharedService {
         if let Some(what) = command.op.administration() {
             audit::requested(&what, &self.describe(caller));
         }
-        self.upstream.execute(command, ticket).await
+        self.upstream.store.execute(command, ticket).await
     }
 
     /// Reads linearizably. `op` must not write.
@@ -51,7 +50,7 @@ impl SharedService {
         let _held = caller.hold_decoded(&op);
         let access = self.access_of(caller);
         if caller.flow.is_some()
-            && let Some(read) = self.upstream.take_over_read(&access, &op, bytes)
+            && let Some(read) = self.upstream.store.take_over_read(&access, &op, bytes)
         {
             return read.await;
         }
@@ -59,22 +58,22 @@ impl SharedService {
         if ticket.identity.is_read_only {
             // The credential must stay out of the log.
             self.upstream.catch_up(Freshness::Current).await?;
-            return self.upstream.read_nearest(op, ticket).await;
+            return self.upstream.store.read_nearest(op, ticket).await;
         }
-        self.upstream.read(op, ticket).await
+        self.upstream.store.read(op, ticket).await
     }
 
     /// Reads state that may be old. If the upstream offers only the current state, the read is linearizable.
     pub(super) async fn read_serializable(&self, caller: &Caller, op: Op, bytes: usize) -> ExecuteResult {
-        if !self.upstream.offers_serializable_reads() {
+        let Some(replica) = &self.upstream.replica else {
             return Box::pin(self.read(caller, op, bytes)).await;
-        }
+        };
         let _held = caller.hold_decoded(&op);
-        if !self.upstream.is_fresh_since_start() {
+        if !replica.is_fresh_since_start() {
             self.upstream.catch_up(Freshness::SinceStart).await?;
         }
         let ticket = self.admit(caller, &op, bytes, AnsweredBy::OwnState).await?;
-        self.upstream.read_nearest(op, ticket).await
+        self.upstream.store.read_nearest(op, ticket).await
     }
 
     /// Authenticates the caller, validates their operation, and waits in the fair queue.
@@ -115,7 +114,7 @@ impl SharedService {
             };
             self.queues.admit(flow, work, bytes, answered_by).await
         };
-        let failure = async { Box::pin(self.upstream.read_points().next_failure()).await };
+        let failure = async { Box::pin(self.upstream.read_points.next_failure()).await };
         tokio::select! {
             biased;
             permit = admission => Ok(permit),
@@ -151,13 +150,13 @@ impl SharedService {
     async fn keys_in_ranges(&self, flow: &Flow, identity: &UserIdentity, op: &Op) -> Option<usize> {
         let count = count_request(op)?;
         let bytes = count.key.len() + count.range_end.len();
-        let has_own_state = self.upstream.offers_serializable_reads();
+        let has_own_state = self.upstream.replica.is_some();
         let answered_by = if has_own_state { AnsweredBy::OwnState } else { AnsweredBy::Cluster };
         let permit = self.queues.admit(flow, None, bytes, answered_by).await;
         let ticket = RequestTicket { identity: identity.clone(), bytes, permit: Some(Arc::new(permit)) };
         // A BFT client would turn a plain range into a read of a fixed revision, which is expensive.
         let txn = TxnRequest { success: vec![TxnOp::Range(count)], ..TxnRequest::default() };
-        let Ok((Response::Txn(txn), _)) = self.upstream.read_nearest(Op::Txn(txn), ticket).await else {
+        let Ok((Response::Txn(txn), _)) = self.upstream.store.read_nearest(Op::Txn(txn), ticket).await else {
             return None;
         };
         let [TxnOpResponse::Range(range)] = &txn.responses[..] else { return None };
@@ -166,7 +165,7 @@ impl SharedService {
 
     /// Answers a request that needs no login: for a login challenge, the auth status, or the current revision.
     ///
-    /// The status and the revision come from a rate-limited read that all callers share. Returns `None` if the request
+    /// The status and the revision come from a read that all callers share. Returns `None` if the request
     /// should be served as a normal read instead.
     async fn read_public(&self, caller: &Caller, op: &Op) -> Result<Option<(Response, Header)>, Status> {
         match (op, &caller.claim) {
@@ -178,7 +177,7 @@ impl SharedService {
             }
             _ => {}
         }
-        let ReadPoint { auth, revision, header } = self.upstream.read_points().next().await?;
+        let ReadPoint { auth, revision, header } = self.upstream.read_points.next().await?;
         let response = match op {
             Op::Auth(_) => Response::Auth(AuthResponse { revision, result: AuthResult::Status(auth) }),
             _ if auth.enabled => Response::Range(RangeResponse { revision, ..RangeResponse::default() }),

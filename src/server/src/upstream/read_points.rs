@@ -9,25 +9,26 @@
 //! # Invariants
 //!
 //! 1. A caller of [`ReadPoints::next`] gets the result of a read that began after its call.
-//! 2. One read is in progress at a time, and at most one begins in each [`READ_POINT_INTERVAL`].
+//! 2. One read is in progress at a time, however many callers wait.
 
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use consensusctl_client::proto::Header;
 use consensusctl_core::Index;
-use consensusctl_kv::{AuthOp, AuthResponse, AuthResult, AuthStatus, Op, Response};
+use consensusctl_kv::{
+    AuthOp, AuthResponse, AuthResult, AuthStatus, Op, Response, UNCOUNTED, expensive_work,
+};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
 use crate::admission::fair_queue::Permit;
-use crate::admission::work::{UNCOUNTED, expensive_work};
 use crate::api::errors::{ExecuteResult, mismatch, stopped, store_error_of};
 
-/// The minimum time between the starts of two linearizable reads by [`ReadPoints`].
-pub(super) const READ_POINT_INTERVAL: Duration = Duration::from_millis(10);
+/// The minimum time from the start of a read that has failed to the start of the next.
+const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How long health checks reuse the result of a linearizable read. At a PBFT gateway, each new read costs a round of
 /// consensus.
@@ -57,11 +58,6 @@ pub(super) trait ReadPointSource: Send + Sync {
 
     /// Called once, after the first successful linearizable read.
     fn on_first_read_point(&self) {}
-
-    /// The minimum time from the start of a successful read to the start of the next read.
-    fn interval_after(&self, _point: &ReadPoint) -> Duration {
-        READ_POINT_INTERVAL
-    }
 }
 
 /// Reads the cluster's revision and auth status on demand. All waiting callers of a port share one linearizable read.
@@ -124,7 +120,7 @@ struct Rounds {
 
 impl ReadPoints {
     /// Starts the task that performs the linearizable reads. Must be called within a tokio runtime.
-    pub(super) fn start(source: Arc<dyn ReadPointSource>) -> Self {
+    pub(super) fn start(source: Arc<dyn ReadPointSource>) -> Arc<Self> {
         let rounds = watch::Sender::new(Rounds {
             begun: 0,
             ended: 0,
@@ -142,7 +138,7 @@ impl ReadPoints {
         });
         let mut task = JoinSet::new();
         task.spawn(Arc::clone(&shared).run());
-        Self { shared, _task: task }
+        Arc::new(Self { shared, _task: task })
     }
 
     /// Waits for the result of a read that begins after this call. The result reflects every write that was
@@ -225,8 +221,7 @@ impl SharedReader {
             } else if earlier_commands > 0 {
                 self.wanted.notify_one();
             }
-            let interval =
-                result.as_ref().map_or(READ_POINT_INTERVAL, |point| self.source.interval_after(point));
+            let has_failed = result.is_err();
             self.rounds.send_modify(|rounds| {
                 if let Ok(point) = &result {
                     if self.first.set(point.auth.applied).is_ok() {
@@ -238,17 +233,9 @@ impl SharedReader {
                 rounds.result = result;
                 rounds.arrived = Some(Instant::now());
             });
-            self.pause(began, interval).await;
-        }
-    }
-
-    /// Waits until `interval` has passed since `began`.
-    ///
-    /// A long pause ends early if a permit waits for the next read, because other calls may wait for that permit.
-    async fn pause(&self, began: Instant, interval: Duration) {
-        sleep_until(began + READ_POINT_INTERVAL).await;
-        while began.elapsed() < interval && self.unanswered().is_empty() {
-            sleep(READ_POINT_INTERVAL).await;
+            if has_failed {
+                sleep_until(began + RETRY_INTERVAL).await;
+            }
         }
     }
 
@@ -263,5 +250,47 @@ impl SharedReader {
             }
             (other, _) => Err(mismatch(&other)),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use consensusctl_core::NodeId;
+    use consensusctl_kv::Store;
+    use futures_util::future::join_all;
+    use tokio::time::sleep;
+
+    use super::*;
+
+    const READ_TIME: Duration = Duration::from_millis(1);
+
+    /// Records when each read begins.
+    #[derive(Default)]
+    struct Cluster(Mutex<Vec<Instant>>);
+
+    #[tonic::async_trait]
+    impl ReadPointSource for Cluster {
+        async fn read_anonymously(&self, _op: Op) -> ExecuteResult {
+            self.0.lock().unwrap().push(Instant::now());
+            sleep(READ_TIME).await;
+            let result = AuthResult::Status(Store::new().auth_status());
+            let header = Header { cluster_id: 1, member_id: NodeId(1), epoch: 1 };
+            Ok((Response::Auth(AuthResponse { revision: 1, result }), header))
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn callers_without_a_login_share_one_read_at_a_time_without_a_pause() {
+        let cluster = Arc::<Cluster>::default();
+        let points = ReadPoints::start(cluster.clone());
+        let ask = async |_| {
+            for _ in 0..10 {
+                points.next().await.unwrap();
+            }
+        };
+        join_all((0..1000).map(ask)).await;
+        let starts = cluster.0.lock().unwrap();
+        assert!((10..=21).contains(&starts.len()), "{} reads", starts.len());
+        assert!(starts.windows(2).all(|pair| pair[1] - pair[0] == READ_TIME), "{starts:?}");
     }
 }

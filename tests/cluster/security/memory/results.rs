@@ -1,12 +1,14 @@
 //! A client makes many small requests with huge results, or does not read the results.
 
+use consensusctl_client::NodeClient;
 use consensusctl_client::proto::pb::etcdserverpb::kv_client::KvClient;
 use consensusctl_client::proto::pb::etcdserverpb::{self as pb, request_op::Request};
+use consensusctl_kv::{KeyRange, WatchRequest};
 use futures_util::future::join_all;
 use tonic::transport::Channel;
 
-use super::Victim;
-use crate::support::{Lab, Mode, TIMEOUT};
+use super::{Victim, mib};
+use crate::support::{Gateway, Lab, Mode, TIMEOUT};
 
 fn txn(requests: impl IntoIterator<Item = Request>) -> pb::TxnRequest {
     let success = requests.into_iter().map(|request| pb::RequestOp { request: Some(request) }).collect();
@@ -132,4 +134,36 @@ fn a_read_in_pages_fits_into_little_memory_if_large_values_follow_small_ones() {
         let all = pb::RangeRequest { key: "a".into(), range_end: "c".into(), ..Default::default() };
         assert_eq!(client.range(all).await.unwrap().into_inner().kvs.len(), SMALL_VALUES + LARGE_VALUES);
     });
+}
+
+#[test]
+fn a_gateway_holds_only_the_part_of_a_large_deletion_that_its_callers_watch() {
+    const KEYS: usize = 120;
+    const WATCHED_KEYS: usize = 10;
+
+    for protocol in ["raft", "pbft"] {
+        let lab = one_node(protocol, 256);
+        let gateway = Gateway::start(&lab, &["--call-memory-bytes", "67108864"]);
+        tokio::runtime::Runtime::new().unwrap().block_on(async {
+            let mut client = KvClient::connect(format!("http://{}", lab.address(1))).await.unwrap();
+            for number in 0..KEYS {
+                let (key, value) = (format!("k{number:03}").into(), vec![0; 1 << 20].into());
+                client.put(pb::PutRequest { key, value, ..Default::default() }).await.unwrap();
+            }
+            let request =
+                WatchRequest { keys: KeyRange::prefix("k00".into()), prev_kv: true, ..Default::default() };
+            let mut watch =
+                NodeClient::new(&gateway.address, None, TIMEOUT).unwrap().watch(&request).await.unwrap();
+            let before = mib(gateway.pid(), "VmRSS:").unwrap();
+
+            let all = pb::DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: false };
+            client.delete_range(all).await.unwrap();
+            let mut deleted = 0;
+            while deleted < WATCHED_KEYS {
+                deleted += tokio::time::timeout(TIMEOUT, watch.next()).await.unwrap().unwrap().changes.len();
+            }
+            let added = mib(gateway.pid(), "VmHWM:").unwrap() - before;
+            assert!(added < KEYS as u64 * 2 / 3, "{protocol}: the deletion has added {added} MiB");
+        });
+    }
 }

@@ -4,7 +4,8 @@
 //! starts at an earlier revision, or one whose client was too slow, first reads the missing changes from the store. The
 //! caller passes in the event buffer, carries out the reads, and sends the responses. The caller asks for the next
 //! response only when the last one has been sent, so a client that does not read takes up no more memory than one
-//! read and one batch of changes. Both consist of whole revisions, which can be large, so the caller must count both.
+//! read and one batch of changes. A revision that is too large for these stays in the store, and the response only
+//! names it.
 //!
 //! A client chooses the number of watches and the size of a revision, so a step must not cost their product.
 //!
@@ -27,7 +28,8 @@ use super::event_buffer::EventBuffer;
 use super::response::{
     CatchUpRead, MAX_WATCHES_PER_STREAM, WatchError, WatchRequest, WatchResponse, WatchResponseKind,
 };
-use crate::{Change, Changes, Compacted, KeyRange};
+use super::subscribers::QuietRevisions;
+use crate::{Change, Changes, Compacted, KeyRange, MissedChanges};
 
 /// The approximate size of a node's watch responses, in bytes. A response is larger only if a single revision is.
 pub const WATCH_RESPONSE_BYTES: usize = 128 << 10;
@@ -39,6 +41,8 @@ pub struct WatchLimits {
     pub response_bytes: usize,
     /// The size above which a response is split, if the client accepts fragments, as in etcd.
     pub fragment_bytes: usize,
+    /// The size of the largest revision that is taken from the event buffer. Watches read a larger one from the store.
+    pub max_revision_bytes: usize,
     /// How many changes may be queued at a time. A change counts for each watch that wants it.
     pub max_queued: usize,
     /// The limit on comparisons between changes and watched key ranges in one step of a watch stream.
@@ -55,6 +59,7 @@ impl Default for WatchLimits {
         Self {
             response_bytes: WATCH_RESPONSE_BYTES,
             fragment_bytes: 3 << 19,
+            max_revision_bytes: usize::MAX,
             max_queued: 50_000,
             max_compared: 20_000,
             max_watches: MAX_WATCHES_PER_STREAM,
@@ -64,9 +69,6 @@ impl Default for WatchLimits {
 
 /// The id in a response about all watches of a stream.
 const ALL_WATCHES: i64 = -1;
-
-/// How many comparisons [`Watches::skip`] makes at most. More would cost as much as waking the stream.
-const MAX_SKIPPED: usize = 64;
 
 /// The watches of one stream.
 #[derive(Debug)]
@@ -303,7 +305,11 @@ impl Watches {
         let watch = self.by_id.get(&id)?;
         self.is_reading = true;
         self.reader = Some(id);
-        Some(CatchUpRead { keys: watch.request.keys.clone(), from: watch.next })
+        Some(CatchUpRead {
+            keys: watch.request.keys.clone(),
+            from: watch.next,
+            prev_kv: watch.request.prev_kv,
+        })
     }
 
     /// Whether the store's revision has gone back below the revision that these watches have reached. This happens when
@@ -332,21 +338,16 @@ impl Watches {
         !is_done
     }
 
-    /// A fast path that skips the new changes if a cheap check shows that no watch matches them. Returns `false` if the
-    /// caller must call [`advance`](Self::advance) instead.
-    pub fn skip(&mut self, buffer: &EventBuffer) -> bool {
-        let is_foreign = |(number, change): (usize, &Arc<Change>)| {
-            number * (1 + self.by_range.len()) <= MAX_SKIPPED
-                && !self.by_key.contains_key(&change.kv.key)
-                && !self.by_range.keys().any(|keys| keys.contains(&change.kv.key))
-        };
-        let skips = !self.are_ahead_of(buffer)
-            && buffer.has_all_from(self.position + 1)
-            && (1..).zip(buffer.from(self.position + 1)).all(is_foreign);
-        if skips {
-            self.position = buffer.through();
-        }
-        skips
+    /// Moves past revisions that concern none of the watches.
+    pub fn skip(&mut self, quiet: QuietRevisions) {
+        let position = quiet.extend(self.position);
+        probe!("a stream sleeps through changes of other keys", if position > self.position);
+        self.position = position;
+    }
+
+    /// Changes [`WatchLimits::max_revision_bytes`].
+    pub fn set_max_revision_bytes(&mut self, bytes: usize) {
+        self.limits.max_revision_bytes = bytes;
     }
 
     /// Queues a progress notification with the stream's current revision.
@@ -395,7 +396,11 @@ impl Watches {
 
     /// Adds all `changes` of one revision to a batch, for the watches that want them.
     fn select(&mut self, changes: &[NumberedChange<'_>], batch: &mut Batch) {
-        batch.bytes += changes.iter().map(|(_, change)| change.bytes()).sum::<usize>();
+        let bytes = changes.iter().map(|(_, change)| change.bytes()).sum::<usize>();
+        let may_be_held = bytes <= self.limits.max_revision_bytes;
+        if may_be_held {
+            batch.bytes += bytes;
+        }
         batch.compared += self.by_range.len();
         let mut sorted = changes.to_vec();
         sorted.sort_by_key(|&(_, change)| (change.is_deletion, &change.kv.key));
@@ -414,7 +419,7 @@ impl Watches {
                 let count: usize = wanted.iter().map(|kind| kind.len()).sum();
                 if watch.is_behind || count == 0 {
                     batch.compared += 1;
-                } else if batch.queued <= 2 * self.limits.max_queued {
+                } else if may_be_held && batch.queued <= 2 * self.limits.max_queued {
                     batch.queued += count;
                     let mut wanted = wanted.concat();
                     wanted.sort_by_key(|(number, _)| *number);
@@ -448,11 +453,12 @@ impl Watches {
     }
 
     /// Handles the changes that were read from the store for a watch that is behind.
-    pub fn on_read(&mut self, result: Result<Changes, Compacted>, buffer: &EventBuffer) {
+    pub fn on_read(&mut self, result: Result<MissedChanges, Compacted>, buffer: &EventBuffer) {
         self.is_reading = false;
         let Some(id) = self.reader.take() else { return };
         let Changes { through, mut changes } = match result {
-            Ok(changes) => changes,
+            Ok(MissedChanges::Changes(changes)) => changes,
+            Ok(MissedChanges::LargeRevision) => return self.send_large_revision(id),
             Err(compacted) => return self.end(id, WatchResponseKind::Compacted(compacted)),
         };
         let Some(watch) = self.by_id.get_mut(&id) else { return };
@@ -484,6 +490,21 @@ impl Watches {
             }
         }
         self.send(id, through, changes);
+    }
+
+    /// Has the next revision of a watch that is behind sent from the store.
+    fn send_large_revision(&mut self, id: i64) {
+        let Some(watch) = self.by_id.get_mut(&id) else { return };
+        probe!("a large revision is sent from the store");
+        let revision = watch.next;
+        watch.next += 1;
+        watch.is_quiet = false;
+        watch.is_behind = revision < self.position;
+        if watch.is_behind {
+            self.behind.push_back(id);
+        }
+        let what = WatchResponseKind::LargeRevision(watch.request.clone());
+        self.responses.push_back(WatchResponse { id, revision, what });
     }
 
     /// Ends a watch whose missing changes cannot be read.

@@ -59,11 +59,11 @@ impl Node {
     fn serve(&self, watches: &mut Watches) -> Vec<WatchResponse> {
         let mut responses = Vec::new();
         loop {
-            watches.skip(&self.buffer);
             let more = watches.advance(&self.buffer);
             let read = watches.next_read();
-            if let Some(CatchUpRead { keys, from }) = &read {
-                watches.on_read(self.store.changes(keys, *from, 500), &self.buffer);
+            if let Some(CatchUpRead { keys, from, .. }) = &read {
+                watches
+                    .on_read(self.store.changes(keys, *from, 500).map(MissedChanges::Changes), &self.buffer);
             }
             responses.extend(std::iter::from_fn(|| watches.next_response()));
             if !more && read.is_none() {
@@ -175,7 +175,7 @@ fn a_new_watch_does_not_get_what_was_read_for_a_cancelled_one_with_the_same_id()
     let read = watches.next_read().unwrap();
     watches.cancel(7);
     watches.create(WatchRequest { id: 7, ..watch(keys("b", ""), 1) }, &node.buffer);
-    watches.on_read(node.store.changes(&read.keys, read.from, ALL), &node.buffer);
+    watches.on_read(node.store.missed_changes(&read, ALL), &node.buffer);
     assert_eq!(changes(&node.serve(&mut watches)), ["3 b=2"]);
 }
 
@@ -442,18 +442,26 @@ fn each_range_gets_its_part_of_a_revision_in_the_order_of_the_writes() {
 }
 
 #[test]
-fn a_stream_skips_only_a_few_changes_and_only_if_nobody_watches_them() {
-    let requests = [keys("a", ""), keys("b", "c"), keys("d", ""), keys("d", "e")].map(|keys| watch(keys, 0));
-    for (key, count, skips) in [("a", 1, false), ("b", 1, false), ("d", 32, true), ("d", 33, false)] {
-        let (mut node, mut watches) = watching(WatchLimits::default(), &requests);
-        watches.cancel(2);
-        watches.cancel(3);
-        (0..count).for_each(|_| node.put(key, ""));
-        assert_eq!(watches.skip(&node.buffer), skips, "{count} changes of {key}");
-        node.serve(&mut watches);
-        node.put("z", "");
-        assert!(watches.skip(&node.buffer), "earlier changes do not count");
+fn a_revision_that_is_too_large_to_hold_is_only_named_between_its_neighbours() {
+    let limits = WatchLimits { max_revision_bytes: 500, ..WatchLimits::default() };
+    let request = watch(KeyRange::ALL, 0);
+    let (mut node, mut watches) = watching(limits, std::slice::from_ref(&request));
+    node.put("a", "");
+    node.put_together(&["b", "c", "d"]);
+    node.put("e", "");
+    watches.advance(&node.buffer);
+    assert_eq!(watches.queued_bytes(), 0);
+    while let Some(read) = watches.next_read() {
+        watches.on_read(node.store.missed_changes(&read, 500), &node.buffer);
     }
+    let responses = node.serve(&mut watches);
+    let large = WatchResponse { id: 0, revision: 3, what: WatchResponseKind::LargeRevision(request) };
+    assert_eq!((changes(&responses[..1]), &responses[1]), (vec!["2 a=".to_owned()], &large));
+    assert_eq!(changes(&responses[2..]), ["4 e="]);
+
+    let part = node.store.revision_part(&keys("c", "z"), 3, 0, 1).unwrap();
+    assert_eq!((part.changes.len(), part.changes[0].0, part.next), (1, 1, Some(2)));
+    assert_eq!(node.store.revision_part(&keys("c", "z"), 3, 2, 1).unwrap().next, None);
 }
 
 #[test]
@@ -496,7 +504,7 @@ fn a_watch_that_is_behind_reports_progress_on_request_and_takes_the_rest_from_th
     watches.next_response().unwrap();
     for (through, reported) in [(2, None), (3, Some(3)), (4, Some(5))] {
         assert_eq!(watches.next_read().unwrap().from, through);
-        watches.on_read(Ok(Changes { through, changes: Vec::new() }), &node.buffer);
+        watches.on_read(Ok(MissedChanges::Changes(Changes { through, changes: Vec::new() })), &node.buffer);
         assert_eq!(watches.next_response().map(|response| response.revision), reported);
         watches.request_progress();
     }

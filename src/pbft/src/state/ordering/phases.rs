@@ -9,8 +9,7 @@
 //! Methods that may accept a PRE-PREPARE return its sequence number if they did, and if the slot has not been executed.
 
 use consensusctl_core::{
-    Committed, Digest, Index, MessagePhase, NodeId, Pressure, Proposal, QuorumReached, RequestId, Time,
-    TraceEvent,
+    Committed, Digest, Index, MessagePhase, NodeId, Pressure, QuorumReached, Time, TraceEvent,
 };
 
 use super::log::Ordering;
@@ -498,13 +497,6 @@ impl Ordering {
 
 /// Converts the batch committed at `sequence` into the protocol-independent form that the state machine executes.
 pub(crate) fn committed(sequence: Sequence, batch: &Batch) -> Committed {
-    let proposals = batch.0.iter().flat_map(|request| {
-        let body = &request.body;
-        body.commands.iter().map(|(counter, command)| Proposal {
-            id: RequestId { origin: body.client, incarnation: body.incarnation, counter: *counter },
-            time: body.time,
-            command: command.clone(),
-        })
-    });
+    let proposals = batch.0.iter().flat_map(|request| request.body.proposals());
     Committed::new(Index(sequence.0), crate::EPOCH, proposals.collect())
 }

@@ -2,31 +2,39 @@
 //!
 //! A gateway has no store, so a single watch of all keys serves all of its callers. That watch returns what the
 //! gateway's [`Client`] accepts, and runs only while someone watches. Changes that are no longer among the latest are
-//! requested from the cluster.
+//! requested from the cluster. So is a large revision: the feed skips it, and each watch asks only for its own keys.
 
 use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use consensusctl_client::{Client, WatchEnd};
+use consensusctl_client::{Client, WatchEnd, WatchScope};
 use consensusctl_kv::{
-    Action, AuthOp, AuthResult, Change, Changes, EventBuffer, KeyRange, KvError, Update, WATCH_RESPONSE_BYTES,
+    Action, AuthOp, AuthResult, CatchUpRead, Change, Changes, KeyRange, KvError, MissedChanges, Update,
+    WATCH_RESPONSE_BYTES,
 };
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
+use crate::admission::connection_slots::{ConnectionMemory, ConnectionSlots};
 use crate::admission::past_reads::PastReads;
-use crate::api::errors::{CallKind, client_error, deadline_exceeded, store_error_of};
+use crate::api::errors::{CallKind, client_error, deadline_exceeded, stopped, store_error_of};
 use crate::node::fanout::{Fanout, Subscriber};
-use crate::upstream::{PastChanges, Synced};
+use crate::upstream::changes::{PastChanges, Synced};
 
 /// How long a gateway waits for its feed of changes to catch up with the cluster's revision.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How many batches of changes may be held back while the gateway checks whether permissions have changed. At this
-/// limit, the gateway stops reading its watch of the cluster.
-const MAX_UNCONFIRMED: usize = 256;
+/// The size of the largest revision that the feed takes, in bytes. The feed also stops reading while it holds back this
+/// much to check whether permissions have changed.
+const FEED_BYTES: usize = 4 << 20;
+
+/// The size of the largest revision that a read of past changes takes without a reservation, in bytes.
+const UNRESERVED_BYTES: usize = 512 << 10;
+
+/// By which factor a read of past changes raises its limit after a revision has exceeded it.
+const LIMIT_GROWTH: usize = 8;
 
 /// How long to wait before the cluster is asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -40,14 +48,16 @@ pub(crate) struct Feed {
     client: Client,
     publisher: Arc<Fanout>,
     past_reads: PastReads,
+    /// Whether each change is received from several replicas.
+    is_byzantine: bool,
     /// Whether a task is publishing changes.
     is_running: Arc<Mutex<bool>>,
 }
 
 impl Feed {
-    pub(crate) fn new(client: Client) -> Self {
+    pub(crate) fn new(client: Client, is_byzantine: bool) -> Self {
         let past_reads = PastReads::of_cluster();
-        Self { client, publisher: Arc::default(), past_reads, is_running: Arc::default() }
+        Self { client, publisher: Arc::default(), past_reads, is_byzantine, is_running: Arc::default() }
     }
 
     /// Adds a subscriber. The subscriber is up to date only after a [`sync`](Self::sync).
@@ -73,10 +83,14 @@ impl Feed {
     async fn run(self) {
         let mut permissions = 0;
         loop {
-            if let Err(why) = self.publish(&mut permissions).await {
-                self.client.check_login();
-                tracing::debug!(%why, "restarting the watch on the cluster");
-                sleep(RETRY_PAUSE).await;
+            match self.publish(&mut permissions).await {
+                // The next watch begins after the large revision.
+                Ok(()) | Err(WatchEnd::TooLarge { .. }) => {}
+                Err(why) => {
+                    self.client.check_login();
+                    tracing::debug!(%why, "restarting the watch on the cluster");
+                    sleep(RETRY_PAUSE).await;
+                }
             }
             let mut running = self.running();
             // Anyone who subscribes from now on sees that no task is running.
@@ -94,20 +108,25 @@ impl Feed {
     /// `permissions` holds the last seen version of that status.
     async fn publish(&self, permissions: &mut u64) -> Result<(), WatchEnd> {
         let revision = self.client.revision().await.map_err(WatchEnd::Refused)?;
-        let mut watch = self.client.watch(&KeyRange::ALL, revision + 1);
+        let scope = WatchScope { max_revision_bytes: FEED_BYTES, ..WatchScope::of(KeyRange::ALL) };
+        let mut watch = self.client.watch_scope(scope, revision + 1);
         let mut unconfirmed = vec![Update::Jump(revision)];
         loop {
             let confirming = std::mem::take(&mut unconfirmed);
+            let mut unconfirmed_bytes = 0;
             let mut status = pin!(self.client.auth(AuthOp::Status));
             let status = loop {
                 tokio::select! {
                     status = &mut status, if !confirming.is_empty() => break Some(status),
-                    changes = watch.next(), if unconfirmed.len() < MAX_UNCONFIRMED => match changes? {
+                    changes = watch.next(), if unconfirmed_bytes < FEED_BYTES => match changes? {
                         // Mere progress reveals nothing.
                         changes if changes.changes.is_empty() && confirming.is_empty() => {
                             self.publisher.publish([Update::Changes(changes)]).await;
                         }
-                        changes => unconfirmed.push(Update::Changes(changes)),
+                        changes => {
+                            unconfirmed_bytes += size_of::<Update>() + bytes_of(&changes.changes);
+                            unconfirmed.push(Update::Changes(changes));
+                        }
                     },
                     () = self.publisher.closed() => return Ok(()),
                 }
@@ -124,21 +143,38 @@ impl Feed {
         }
     }
 
-    /// Reads the changes of `keys` from revision `from` up to revision `until`. Stops earlier if the changes fill a
-    /// watch response.
-    pub(crate) fn past(&self, keys: KeyRange, from: i64, until: i64) -> PastChanges {
-        let client = self.client.clone();
-        let past_reads = self.past_reads.clone();
+    /// Reads the changes that a watch has missed, up to those that the feed has published. Stops earlier if the changes
+    /// fill a watch response. A large revision is read only after room was reserved for it in `memory`.
+    pub(crate) fn past(&self, read: CatchUpRead, memory: Option<ConnectionMemory>) -> PastChanges {
+        let feed = self.clone();
+        let until = self.publisher.through();
         Box::pin(async move {
-            let _permit = past_reads.acquire().await.map_err(|_| deadline_exceeded(false, CallKind::Read))?;
-            Ok(read_past(&client, &keys, from, until).await)
+            let CatchUpRead { keys, from, prev_kv } = read;
+            let read_up_to = async |max_revision_bytes| {
+                let _permit = feed.past_reads.acquire().await.map_err(|_| stopped())?;
+                let scope = WatchScope { keys: keys.clone(), prev_kv, max_revision_bytes };
+                Ok(read_past(&feed.client, scope, from, until).await.map(MissedChanges::Changes))
+            };
+            let mut limit = UNRESERVED_BYTES;
+            let mut past = read_up_to(limit).await;
+            let Some(memory) = memory else { return past };
+            // Half of the memory for calls is reserved at most. The copies of further replicas fit into the other half.
+            let copies = if feed.is_byzantine { 2 } else { 1 };
+            let room = ConnectionSlots::of_this_process().limit() / 2 / copies;
+            let most = room.min(WatchScope::of(KeyRange::ALL).max_revision_bytes);
+            while matches!(past, Ok(Err(WatchEnd::TooLarge { .. }))) && limit < most {
+                limit = most.min(limit * LIMIT_GROWTH);
+                let _reservation = memory.reserve(limit * copies).await;
+                past = read_up_to(limit).await;
+            }
+            past
         })
     }
 
-    /// Waits until `events` includes everything that the cluster had executed before the call.
+    /// Waits until the feed's `progress` includes everything that the cluster had executed before the call.
     ///
     /// If the cluster `needs_login`, fails at once unless the gateway may watch.
-    pub(crate) fn sync(&self, mut events: watch::Receiver<EventBuffer>, needs_login: bool) -> Synced {
+    pub(crate) fn sync(&self, mut progress: watch::Receiver<i64>, needs_login: bool) -> Synced {
         let client = self.client.clone();
         Box::pin(async move {
             if needs_login {
@@ -146,7 +182,7 @@ impl Feed {
             }
             // Clients do not continue after an error that says that the gateway is busy.
             let revision = client.revision().await.map_err(|_| deadline_exceeded(false, CallKind::Read))?;
-            let reached = timeout(SYNC_TIMEOUT, events.wait_for(|events| events.through() >= revision)).await;
+            let reached = timeout(SYNC_TIMEOUT, progress.wait_for(|through| *through >= revision)).await;
             match reached {
                 Ok(Ok(_)) => Ok(()),
                 Ok(Err(_)) | Err(_) => Err(deadline_exceeded(false, CallKind::Read)),
@@ -171,17 +207,17 @@ async fn check_may_watch(client: &Client) -> Result<(), Status> {
     )))
 }
 
-/// Fetches the changes of `keys` from the cluster, from revision `from` on. Stops once revision `until` is reached, or
+/// Fetches the changes of `scope` from the cluster, from revision `from` on. Stops once revision `until` is reached, or
 /// the changes fill a watch response.
-async fn read_past(client: &Client, keys: &KeyRange, from: i64, until: i64) -> Result<Changes, WatchEnd> {
-    let mut watch = client.watch(keys, from);
+async fn read_past(client: &Client, scope: WatchScope, from: i64, until: i64) -> Result<Changes, WatchEnd> {
+    let mut watch = client.watch_scope(scope.clone(), from);
     let mut past = Changes { through: from - 1, changes: Vec::new() };
     let mut bytes = 0;
     let mut retries = 0;
     while past.through < until && bytes < WATCH_RESPONSE_BYTES {
         match watch.next().await {
             Ok(Changes { through, changes }) => {
-                bytes += changes.iter().map(Change::bytes).sum::<usize>();
+                bytes += bytes_of(&changes);
                 past.through = through;
                 past.changes.extend(changes);
             }
@@ -192,10 +228,14 @@ async fn read_past(client: &Client, keys: &KeyRange, from: i64, until: i64) -> R
                 retries += 1;
                 client.check_login();
                 sleep(RETRY_PAUSE).await;
-                watch = client.watch(keys, from);
+                watch = client.watch_scope(scope.clone(), from);
             }
             Err(end) => return Err(end),
         }
     }
     Ok(past)
+}
+
+fn bytes_of(changes: &[Change]) -> usize {
+    changes.iter().map(Change::bytes).sum()
 }

@@ -17,8 +17,8 @@ use tonic::Status;
 use crate::admission::queues::Queues;
 use crate::api::errors::{ExecuteResult, client_error, store_error};
 use crate::api::settings::ApiSettings;
-use crate::upstream::identity::UserIdentity;
-use crate::upstream::read_points::{READ_POINT_INTERVAL, ReadPoint, ReadPointSource};
+use crate::upstream::identities::UserIdentity;
+use crate::upstream::read_points::ReadPointSource;
 
 /// How often a gateway refreshes its list of members. The interval must be short enough that not all known members are
 /// replaced between two refreshes.
@@ -28,12 +28,6 @@ const FOLLOW_INTERVAL: Duration = Duration::from_millis(500);
 ///
 /// The pause is long because each refusal appears as a failed call in a node's metrics.
 const PAUSE_IF_REFUSED: Duration = Duration::from_secs(10);
-
-/// The minimum time between two shared linearizable reads at a PBFT gateway while auth is enabled.
-///
-/// It replaces the shorter [`READ_POINT_INTERVAL`], so that unauthenticated callers cannot keep the cluster busy with
-/// such reads.
-const GUARDED_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The settings of a gateway.
 #[derive(Clone, Debug)]
@@ -181,10 +175,6 @@ impl Forwarder {
 impl ReadPointSource for Forwarder {
     async fn read_anonymously(&self, op: Op) -> ExecuteResult {
         self.read(&UserIdentity::default(), op, 0).await
-    }
-
-    fn interval_after(&self, point: &ReadPoint) -> Duration {
-        if self.config.orders_reads() && point.auth.enabled { GUARDED_INTERVAL } else { READ_POINT_INTERVAL }
     }
 }
 

@@ -9,14 +9,15 @@ use crate::admission::fair_queue::Permit;
 use crate::admission::stream_limit::Share;
 use crate::api::errors::{bad_transferee, client_error};
 use crate::upstream::maintenance::{HashScope, MaintenanceOps};
+use crate::upstream::reports::Reporting;
+use crate::upstream::snapshot;
 use crate::upstream::snapshot::SnapshotResponses;
-use crate::upstream::{Upstream, snapshot};
 
 /// The maintenance operations of a gateway.
 pub(super) struct GatewayMaintenance<'a> {
     /// The client that acts for the caller.
     pub(super) client: Client,
-    pub(super) upstream: &'a dyn Upstream,
+    pub(super) upstream: &'a dyn Reporting,
 }
 
 #[tonic::async_trait]
@@ -35,7 +36,7 @@ impl MaintenanceOps for GatewayMaintenance<'_> {
     }
 
     async fn snapshot(&self, _pinned: Option<Digest>, slot: Share) -> Result<SnapshotResponses, Status> {
-        snapshot::relay(&self.client, self.upstream.cluster_id(), slot).await
+        snapshot::relay(&self.client, self.upstream.stream_header().cluster_id, slot).await
     }
 
     async fn move_leader(&self, to: NodeId) -> Result<(), Status> {

@@ -22,11 +22,9 @@ use std::time::Duration;
 use consensusctl_client::Client;
 use consensusctl_client::proto::pb::etcdserverpb as pb;
 use consensusctl_client::proto::{Bearer, Header};
-use consensusctl_coordination::{Availability, Freshness};
-use consensusctl_core::transport::Subject;
+use consensusctl_coordination::Availability;
 use consensusctl_kv::{
-    Action, Alarm, AlarmOp, AuthOp, Command, Credential, KeyRange, MAX_RESULT_BYTES, Op, RangeRequest,
-    Renewal,
+    Action, AlarmOp, CatchUpRead, Command, Credential, MAX_RESULT_BYTES, Op, RangeRequest, Renewal,
 };
 use consensusctl_node::NodeError;
 use consensusctl_telemetry::AlarmReport;
@@ -40,16 +38,18 @@ use observer::GatewayObserver;
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
+use super::Upstream;
 use super::availability::observation_interval;
-use super::identity::UserIdentity;
+use super::changes::{ChangeSource, PastChanges, Synced};
+use super::identities::{Identities, ImportedPasswords, UserIdentity};
 use super::maintenance::MaintenanceOps;
 use super::no_space::SpaceAlarm;
 use super::read_points::ReadPoints;
-use super::{CallerAccess, ImportedPasswords, PastChanges, RequestTicket, SummarySigner, Synced, Upstream};
-use crate::admission::logins::LoginPause;
+use super::reports::Reporting;
+use super::store::{CallerAccess, RequestTicket, StoreAccess};
+use crate::admission::connection_slots::ConnectionMemory;
 use crate::admission::queues::Queues;
 use crate::api::errors::{ExecuteResult, client_error, store_error_of};
-use crate::api::flow::Flow;
 use crate::node::alarm_report;
 use crate::node::fanout::Subscriber;
 use crate::observe::exposition::Metrics;
@@ -70,18 +70,31 @@ pub(crate) struct GatewayUpstream {
     forwarder: Arc<Forwarder>,
     queues: Arc<Queues>,
     feed: Feed,
-    read_points: ReadPoints,
+    read_points: Arc<ReadPoints>,
     space_alarm: SpaceAlarm,
 }
 
 impl GatewayUpstream {
     /// Creates the upstream of a gateway, and starts the task behind its [`ReadPoints`]. Must be called within a tokio
     /// runtime.
-    pub(crate) fn start(config: GatewayConfig, queues: Arc<Queues>) -> Self {
-        let feed = Feed::new(config.watcher.clone());
+    pub(crate) fn start(config: GatewayConfig, queues: Arc<Queues>) -> Upstream {
+        let cluster_id = config.cluster_id;
+        let feed = Feed::new(config.watcher.clone(), config.orders_reads());
         let forwarder = Arc::new(Forwarder::new(config, Arc::clone(&queues)));
         let read_points = ReadPoints::start(forwarder.clone());
-        Self { forwarder, queues, feed, read_points, space_alarm: SpaceAlarm::default() }
+        let space_alarm = SpaceAlarm::default();
+        let this =
+            Arc::new(Self { forwarder, queues, feed, read_points: Arc::clone(&read_points), space_alarm });
+        Upstream {
+            name: "gateway".to_owned(),
+            cluster_id,
+            store: this.clone(),
+            identities: this.clone(),
+            changes: this.clone(),
+            reports: this,
+            read_points,
+            replica: None,
+        }
     }
 
     /// Passes an admitted command to the cluster. Under BFT, a read may enter the log, too.
@@ -136,19 +149,7 @@ impl GatewayUpstream {
 }
 
 #[tonic::async_trait]
-impl Upstream for GatewayUpstream {
-    fn name(&self) -> String {
-        "gateway".to_owned()
-    }
-
-    fn cluster_id(&self) -> u64 {
-        self.forwarder.config.cluster_id
-    }
-
-    fn is_quarantined(&self) -> bool {
-        false
-    }
-
+impl StoreAccess for GatewayUpstream {
     async fn execute(&self, command: Command, ticket: RequestTicket) -> ExecuteResult {
         if ticket.bytes >= LARGE_WRITE_BYTES && self.space_alarm.concerns(&command.op) {
             self.space_alarm.check(|op| self.forwarder.read(&ticket.identity, op, 0)).await?;
@@ -177,49 +178,15 @@ impl Upstream for GatewayUpstream {
         Some(Box::pin(self.read_with_reservation(caller, range, bytes, result_bytes)))
     }
 
-    fn offers_serializable_reads(&self) -> bool {
-        false
-    }
-
     async fn remaining_time(&self, caller: &dyn CallerAccess, renewal: Renewal) -> Result<Duration, Status> {
         let identity = caller.identity().await?;
         self.forwarder.remaining_time(&identity, renewal).await
     }
+}
 
-    fn summary_signer(&self) -> Result<&dyn SummarySigner, Status> {
-        Err(Status::unimplemented("only replicas summarize their results"))
-    }
-
-    fn read_points(&self) -> &ReadPoints {
-        &self.read_points
-    }
-
-    fn freshness_levels(&self) -> &'static [Freshness] {
-        &[Freshness::Current]
-    }
-
-    async fn catch_up(&self, _freshness: Freshness) -> Result<(), Status> {
-        Ok(())
-    }
-
-    fn is_fresh_since_start(&self) -> bool {
-        true
-    }
-
-    fn writes_share_values(&self) -> bool {
-        false
-    }
-
+impl Identities for GatewayUpstream {
     fn vouches_for_certificates(&self) -> bool {
         self.forwarder.config.certified.is_some()
-    }
-
-    fn is_open_to(&self, _subject: Subject, _action: &Action) -> bool {
-        false
-    }
-
-    fn is_outsider(&self, _subject: Subject) -> bool {
-        false
     }
 
     fn identity_of_certificate(&self, name: String) -> UserIdentity {
@@ -244,39 +211,31 @@ impl Upstream for GatewayUpstream {
     fn needs_login(&self) -> bool {
         self.read_points.needs_login()
     }
+}
 
-    fn ignores_invalid_tokens(&self) -> bool {
-        // Auth may have been enabled without the gateway's knowledge. The store would then refuse the caller too, but
-        // with the error for a missing token.
-        false
-    }
-
-    async fn challenge(&self, user: String, flow: Option<&Flow>) -> ExecuteResult {
-        let forwarder = Arc::clone(&self.forwarder);
-        let op = Op::Auth(AuthOp::Challenge(user));
-        let read = async move { forwarder.read(&UserIdentity::default(), op, 0).await };
-        self.queues.logins.run(flow, read, |_| Some(LoginPause::Challenge)).await?
-    }
-
+impl ChangeSource for GatewayUpstream {
     fn subscribe(&self) -> Subscriber {
         self.feed.subscribe()
     }
 
     fn sync(&self, subscriber: &Subscriber) -> Synced {
-        self.feed.sync(subscriber.events.clone(), self.needs_login())
+        self.feed.sync(subscriber.progress(), self.needs_login())
     }
 
-    fn past_changes(&self, subscriber: &Subscriber, keys: KeyRange, from: i64) -> PastChanges {
-        self.feed.past(keys, from, subscriber.events.borrow().through())
+    fn past_changes(&self, read: CatchUpRead, memory: Option<ConnectionMemory>) -> PastChanges {
+        self.feed.past(read, memory)
     }
+}
 
+#[tonic::async_trait]
+impl Reporting for GatewayUpstream {
     async fn header(&self) -> Result<pb::ResponseHeader, Status> {
         let point = self.read_points.next().await?;
         Ok(point.header.at(point.revision))
     }
 
-    async fn stream_header(&self) -> Result<Header, Status> {
-        Ok(self.forwarder.base_header())
+    fn stream_header(&self) -> Header {
+        self.forwarder.base_header()
     }
 
     async fn has_leader(&self) -> bool {
@@ -285,11 +244,6 @@ impl Upstream for GatewayUpstream {
             // A gateway that is busy says nothing about the cluster.
             Err(error) => error.code() == Code::ResourceExhausted,
         }
-    }
-
-    async fn blames_timeout_on_leader(&self) -> bool {
-        // That there is no leader would only be one replica's claim.
-        false
     }
 
     fn observe_availability(self: Arc<Self>) -> Sampler<Availability> {
@@ -335,10 +289,6 @@ impl Upstream for GatewayUpstream {
             ..Default::default()
         };
         Ok((status, alarms.into_iter().map(alarm_report).collect()))
-    }
-
-    async fn observed_alarms(&self) -> Vec<Alarm> {
-        Vec::new()
     }
 
     async fn members(

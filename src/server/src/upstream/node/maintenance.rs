@@ -7,26 +7,28 @@ use consensusctl_core::{Digest, FaultModel, NodeId, Role};
 use tokio::task::spawn_blocking;
 use tonic::Status;
 
+use super::NodeUpstream;
 use crate::admission::fair_queue::Permit;
 use crate::admission::stream_limit::Share;
 use crate::api::errors::{WITHOUT_QUORUM, bad_transferee, node_error, stopped, store_error};
 use crate::node::leadership::{TransferError, transfer};
 use crate::node::{Handle, membership};
 use crate::upstream::maintenance::{HashScope, MaintenanceOps};
+use crate::upstream::reports::Reporting as _;
+use crate::upstream::snapshot;
 use crate::upstream::snapshot::SnapshotResponses;
-use crate::upstream::{Upstream, snapshot};
 
 /// The maintenance operations of a node.
 pub(super) struct NodeMaintenance<'a> {
     pub(super) node: &'a Handle,
-    pub(super) upstream: &'a dyn Upstream,
+    pub(super) upstream: &'a NodeUpstream,
 }
 
 #[tonic::async_trait]
 impl MaintenanceOps for NodeMaintenance<'_> {
     async fn hash(&self, scope: HashScope, permit: Permit) -> Result<pb::HashKvResponse, Status> {
         let mut store = self.node.store().await.map_err(node_error)?;
-        let header = self.upstream.stream_header().await?.at(store.revision());
+        let header = self.upstream.stream_header().at(store.revision());
         let compact_revision = store.compacted();
         let hashing = spawn_blocking(move || {
             let _permit = permit;

@@ -2,46 +2,41 @@
 
 mod maintenance;
 mod metrics;
+mod reports;
 mod requests;
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use consensusctl_client::proto::pb::etcdserverpb as pb;
-use consensusctl_client::proto::{Bearer, Header};
-use consensusctl_coordination::{Availability, AvailabilityJudge, Freshness, ReadSummary};
+use consensusctl_client::proto::Bearer;
+use consensusctl_coordination::{Freshness, ReadSummary};
 use consensusctl_core::transport::Subject;
-use consensusctl_core::{self as consensus, Encode as _, FaultModel, Time};
+use consensusctl_core::{self as consensus, Encode as _, FaultModel};
 use consensusctl_kv::{
-    Action, Alarm, AlarmKind, AuthOp, Command, Credential, KeyRange, Op, Payload, Renewal, Store,
+    Action, Alarm, AlarmKind, CatchUpRead, Command, Compacted, Credential, KeyRange, Op, Payload, Renewal,
+    RevisionPart, Store, WATCH_RESPONSE_BYTES,
 };
-use consensusctl_node::NodeError;
-use consensusctl_telemetry::{AlarmReport, Limit, NodeStatus, SILENCE_TIMEOUT, Usage};
+use consensusctl_telemetry::{Limit, Usage};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use futures_util::stream::{StreamExt as _, unfold};
-use maintenance::NodeMaintenance;
-use metrics::add_node;
 use tokio::sync::Notify;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 use tonic::Status;
 
-use super::availability::observation_interval;
-use super::identity::UserIdentity;
-use super::maintenance::MaintenanceOps;
+use super::Upstream;
+use super::changes::{ChangeSource, PastChanges, Synced};
+use super::identities::{Identities, ImportedPasswords, UserIdentity};
 use super::no_space::SpaceAlarm;
 use super::read_points::{ReadPointSource, ReadPoints};
-use super::{CallerAccess, ImportedPasswords, PastChanges, RequestTicket, SummarySigner, Synced, Upstream};
+use super::store::{CallerAccess, RequestTicket, StoreAccess};
+use crate::admission::connection_slots::ConnectionMemory;
 use crate::admission::fair_queue::Permit;
 use crate::admission::queues::Queues;
 use crate::api::errors::{ExecuteResult, node_error};
-use crate::api::flow::Flow;
+use crate::node::Handle;
 use crate::node::fanout::Subscriber;
-use crate::node::{Handle, membership};
-use crate::observe::exposition::Metrics;
-use crate::observe::sampler::{Sample, Sampler};
+use crate::node::renewals::{is_renewal, renew_at_leader};
 
 /// How often a starting node checks whether it can attempt its first linearizable read.
 const START_POLL_INTERVAL: Duration = Duration::from_millis(25);
@@ -50,7 +45,7 @@ const START_POLL_INTERVAL: Duration = Duration::from_millis(25);
 pub(crate) struct NodeUpstream {
     node: Handle,
     queues: Arc<Queues>,
-    read_points: ReadPoints,
+    read_points: Arc<ReadPoints>,
     space_alarm: SpaceAlarm,
 }
 
@@ -58,18 +53,27 @@ impl NodeUpstream {
     /// Creates an upstream that serves requests from the local `node`.
     ///
     /// Must be called within a tokio runtime, because it spawns a background task for [`ReadPoints`].
-    pub(crate) fn start(node: Handle, queues: Arc<Queues>) -> Self {
+    pub(crate) fn start(node: Handle, queues: Arc<Queues>) -> Upstream {
         let read_points = ReadPoints::start(Arc::new(node.clone()));
-        Self { node, queues, read_points, space_alarm: SpaceAlarm::default() }
+        let name = format!("node {}", node.id());
+        let cluster_id = node.cluster_id();
+        let space_alarm = SpaceAlarm::default();
+        let this = Arc::new(Self { node, queues, read_points: Arc::clone(&read_points), space_alarm });
+        Upstream {
+            name,
+            cluster_id,
+            store: this.clone(),
+            identities: this.clone(),
+            changes: this.clone(),
+            reports: this.clone(),
+            read_points,
+            replica: Some(this),
+        }
     }
 
     /// Whether the nodes of the cluster trust each other.
     fn trusts_members(&self) -> bool {
         self.node.fault_model() == FaultModel::Crash
-    }
-
-    fn header_of(&self, status: &NodeStatus) -> Header {
-        Header { cluster_id: self.node.cluster_id(), member_id: self.node.id(), epoch: status.replica.epoch }
     }
 
     /// Returns a handle whose requests keep `permit` until the node has finished them.
@@ -78,32 +82,104 @@ impl NodeUpstream {
         permit.map_or_else(|| node.clone(), |permit| node.holding(permit))
     }
 
-    /// The node's status with its measurements, and whether the node has a leader.
-    async fn observe(&self) -> (NodeStatus, bool) {
-        let ask = async {
-            let measurements = self.node.measurements().await.ok()?;
-            let status = NodeStatus { measurements, ..self.node.status(false).await.ok()? };
-            Some((status, self.has_leader().await))
+    /// Whether this server has found a fault in its files, and so executes nothing more.
+    pub(crate) fn is_quarantined(&self) -> bool {
+        self.node.is_quarantined()
+    }
+
+    /// Whether this server runs with etcd's flags, and so knows the exact URLs of the members.
+    pub(crate) fn has_etcd_flags(&self) -> bool {
+        self.node.etcd_mode().is_some()
+    }
+
+    /// Waits until the state that [`StoreAccess::read_nearest`] reads is at least as fresh as `freshness`.
+    pub(crate) async fn catch_up(&self, freshness: Freshness) -> Result<(), Status> {
+        let read_point = match freshness.read_point(self.read_points.first()) {
+            Some(known) => known,
+            None => self.read_points.next().await?.auth.applied,
         };
-        // A node that has stopped, or whose core does not answer, has no leader.
-        timeout(SILENCE_TIMEOUT, ask).await.ok().flatten().unwrap_or_default()
+        self.node.wait_until_applied(read_point).await.map_err(node_error)
+    }
+
+    /// Whether [`StoreAccess::read_nearest`] already sees every write that was acknowledged before this server
+    /// started.
+    pub(crate) fn is_fresh_since_start(&self) -> bool {
+        let Some(first) = self.read_points.first() else { return false };
+        matches!(self.node.wait_until_applied(first).now_or_never(), Some(Ok(())))
+    }
+
+    /// Whether the keys and values in the result of a write share their memory with a store in this process.
+    pub(crate) fn writes_share_values(&self) -> bool {
+        // Under BFT, the result of a write is decoded from the bytes on which the replicas have agreed.
+        self.node.fault_model() == FaultModel::Crash
+    }
+
+    /// Whether the certificate of a member or of the operator allows `action` without a login.
+    pub(crate) fn is_open_to(&self, subject: Subject, action: &Action) -> bool {
+        match subject {
+            Subject::Operator => action.is_open_to_operator(),
+            // A node that is about to join does not know its id yet.
+            Subject::Node(_) => self.has_etcd_flags() && *action == Action::Inspect,
+        }
+    }
+
+    /// Whether `subject` is a node that does not belong to the cluster, such as a removed member.
+    pub(crate) fn is_outsider(&self, subject: Subject) -> bool {
+        let Subject::Node(id) = subject else { return false };
+        // Under etcd's flags, a certificate names no member, and clients may have theirs from the same CA.
+        if self.has_etcd_flags() {
+            return false;
+        }
+        self.node.configuration().get(id).is_none()
+    }
+
+    /// How much of the store's limits is in use.
+    pub(crate) fn store_usage(&self) -> Vec<(Limit, Usage)> {
+        self.node.store_usage()
+    }
+
+    /// Whether a timeout can be blamed on a missing leader.
+    pub(crate) async fn blames_timeout_on_leader(&self) -> bool {
+        self.node.status(false).await.is_ok_and(|status| status.replica.leader.is_none())
+    }
+
+    /// Returns an alarm while this server's own disk is full, and one for each peer that has diverged.
+    ///
+    /// These alarms are not replicated in the store, because the node that they concern could not write them. They last as
+    /// long as their cause.
+    pub(crate) async fn observed_alarms(&self) -> Vec<Alarm> {
+        let mut alarms = Vec::new();
+        if self.node.status(false).await.is_ok_and(|status| status.disk_full) {
+            alarms.push(Alarm { kind: AlarmKind::NoSpace, member: self.node.id() });
+        }
+        let links = self.node.measurements().await.map(|measured| measured.links).unwrap_or_default();
+        let diverged = links.iter().filter(|link| link.has_diverged && link.is_heard());
+        alarms.extend(diverged.map(|link| Alarm { kind: AlarmKind::Corrupt, member: link.peer }));
+        alarms
+    }
+
+    /// Signs that the encoded request `range` with this nonce has the result `summary`, so that a BFT client can compare
+    /// the results of several replicas. Returns the encoded signature, or `None` if the node has no key.
+    pub(crate) fn sign_summary(&self, nonce: u64, range: &Bytes, summary: &Bytes) -> Option<Bytes> {
+        let statement = ReadSummary::statement(self.node.cluster_id(), nonce, range, summary);
+        Some(self.node.sign(&statement)?.to_bytes())
+    }
+
+    /// Reads a part of a revision: see [`Store::revision_part`].
+    pub(crate) async fn revision_part(
+        &self,
+        keys: KeyRange,
+        revision: i64,
+        position: u32,
+        max_bytes: usize,
+    ) -> Result<Result<RevisionPart, Compacted>, Status> {
+        let read = move |store: &Store| store.revision_part(&keys, revision, position, max_bytes);
+        self.node.publisher().read_past(&self.node, read).await.map_err(node_error)
     }
 }
 
 #[tonic::async_trait]
-impl Upstream for NodeUpstream {
-    fn name(&self) -> String {
-        format!("node {}", self.node.id())
-    }
-
-    fn cluster_id(&self) -> u64 {
-        self.node.cluster_id()
-    }
-
-    fn is_quarantined(&self) -> bool {
-        self.node.is_quarantined()
-    }
-
+impl StoreAccess for NodeUpstream {
     async fn execute(&self, command: Command, ticket: RequestTicket) -> ExecuteResult {
         // The node keeps the permit even if the caller gives up.
         let node = self.node_holding(ticket.permit.clone());
@@ -112,8 +188,15 @@ impl Upstream for NodeUpstream {
             self.space_alarm.check(|op| requests::read(&node, credential.clone(), op)).await?;
         }
         let guard = self.read_points.guard(&command.op, ticket.permit.as_ref());
+        let may_ask_leader = is_renewal(&command) && self.trusts_members();
         let payload = Payload::Client(credential, command);
-        let answer = requests::execute(&node, &payload).await;
+        let answer = if may_ask_leader {
+            // In a box, because space for it would make every write larger.
+            Box::pin(async { requests::renew(&node, &payload, renew_at_leader(&self.node, &payload)).await })
+                .await
+        } else {
+            requests::execute(&node, &payload).await
+        };
         guard.on_answer(&answer);
         answer.inspect_err(|status| self.space_alarm.on_refusal(status))
     }
@@ -142,69 +225,16 @@ impl Upstream for NodeUpstream {
         None
     }
 
-    fn offers_serializable_reads(&self) -> bool {
-        true
-    }
-
     async fn remaining_time(&self, caller: &dyn CallerAccess, renewal: Renewal) -> Result<Duration, Status> {
         let flow = caller.flow().await?;
         let _place = self.queues.lease_questions.acquire(&flow).await;
         self.node.remaining_time(renewal).await
     }
+}
 
-    fn summary_signer(&self) -> Result<&dyn SummarySigner, Status> {
-        Ok(self)
-    }
-
-    fn read_points(&self) -> &ReadPoints {
-        &self.read_points
-    }
-
-    fn freshness_levels(&self) -> &'static [Freshness] {
-        &[Freshness::SinceStart, Freshness::Current]
-    }
-
-    async fn catch_up(&self, freshness: Freshness) -> Result<(), Status> {
-        let read_point = match freshness.read_point(self.read_points.first()) {
-            Some(known) => known,
-            None => self.read_points.next().await?.auth.applied,
-        };
-        self.node.wait_until_applied(read_point).await.map_err(node_error)
-    }
-
-    fn is_fresh_since_start(&self) -> bool {
-        let Some(first) = self.read_points.first() else { return false };
-        matches!(self.node.wait_until_applied(first).now_or_never(), Some(Ok(())))
-    }
-
-    fn has_etcd_flags(&self) -> bool {
-        self.node.etcd_mode().is_some()
-    }
-
-    fn writes_share_values(&self) -> bool {
-        // Under BFT, the result of a write is decoded from the bytes on which the replicas have agreed.
-        self.node.fault_model() == FaultModel::Crash
-    }
-
+impl Identities for NodeUpstream {
     fn vouches_for_certificates(&self) -> bool {
         self.trusts_members()
-    }
-
-    fn is_open_to(&self, subject: Subject, action: &Action) -> bool {
-        match subject {
-            Subject::Operator => action.is_open_to_operator(),
-            // A node that is about to join does not know its id yet.
-            Subject::Node(_) => self.has_etcd_flags() && *action == Action::Inspect,
-        }
-    }
-
-    fn is_outsider(&self, subject: Subject) -> bool {
-        let Subject::Node(id) = subject else { return false };
-        // Under etcd's flags, a certificate names no member, and clients may have theirs from the same CA.
-        if self.has_etcd_flags() {
-            return false;
-        }
-        self.node.configuration().get(id).is_none()
     }
 
     fn identity_of_certificate(&self, name: String) -> UserIdentity {
@@ -229,25 +259,12 @@ impl Upstream for NodeUpstream {
         if self.trusts_members() { ImportedPasswords::Replace } else { ImportedPasswords::Keep }
     }
 
-    fn store_usage(&self) -> Vec<(Limit, Usage)> {
-        self.node.store_usage()
-    }
-
     fn needs_login(&self) -> bool {
         self.node.needs_login()
     }
+}
 
-    fn ignores_invalid_tokens(&self) -> bool {
-        !self.node.needs_login()
-    }
-
-    async fn challenge(&self, user: String, _flow: Option<&Flow>) -> ExecuteResult {
-        // A quarantined node cannot catch up. Every other node checks the token against its own state.
-        let freshness = if self.is_quarantined() { Freshness::SinceStart } else { Freshness::Current };
-        self.catch_up(freshness).await?;
-        self.read_nearest(Op::Auth(AuthOp::Challenge(user)), RequestTicket::default()).await
-    }
-
+impl ChangeSource for NodeUpstream {
     fn subscribe(&self) -> Subscriber {
         self.node.publisher().fanout.subscribe()
     }
@@ -257,117 +274,13 @@ impl Upstream for NodeUpstream {
         Box::pin(async { synced.await.map_err(node_error) })
     }
 
-    fn past_changes(&self, _subscriber: &Subscriber, keys: KeyRange, from: i64) -> PastChanges {
+    fn past_changes(&self, read: CatchUpRead, _memory: Option<ConnectionMemory>) -> PastChanges {
         let node = self.node.clone();
         Box::pin(async move {
-            let changes = node.publisher().past(&node, keys, from).await;
+            let read = move |store: &Store| store.missed_changes(&read, WATCH_RESPONSE_BYTES);
+            let changes = node.publisher().read_past(&node, read).await;
             Ok(changes.map_err(node_error)?.map_err(Into::into))
         })
-    }
-
-    async fn header(&self) -> Result<pb::ResponseHeader, Status> {
-        let status = self.node.status(false).await.map_err(node_error)?;
-        Ok(self.header_of(&status).at(status.revision))
-    }
-
-    async fn stream_header(&self) -> Result<Header, Status> {
-        let status = self.node.status(false).await.map_err(node_error)?;
-        Ok(self.header_of(&status))
-    }
-
-    async fn has_leader(&self) -> bool {
-        let knows_leader = self.node.status(false).await.is_ok_and(|status| status.replica.leader.is_some());
-        // A BFT replica keeps its view while no request waits, even if it is cut off.
-        knows_leader
-            && (self.node.fault_model() == FaultModel::Crash
-                || self.node.hears_quorum().await.unwrap_or(false))
-    }
-
-    async fn blames_timeout_on_leader(&self) -> bool {
-        self.node.status(false).await.is_ok_and(|status| status.replica.leader.is_none())
-    }
-
-    fn observe_availability(self: Arc<Self>) -> Sampler<Availability> {
-        let state = (self, AvailabilityJudge::default(), Time::ZERO);
-        let samples = unfold(state, |(upstream, mut judge, due)| async move {
-            // The judge's clock leaves out the time by which an observation begins late, because the node did not run.
-            let began = Instant::now();
-            let (status, has_leader) = upstream.observe().await;
-            let now = due + began.elapsed();
-            let value = judge.node(now, &status, upstream.node.fault_model(), has_leader);
-            // Observing a node is cheap, so a node is observed all the time.
-            let sample = Sample { valid_for: observation_interval(&value), continues: true, value };
-            let next_due = now + sample.valid_for;
-            Some((sample, (upstream, judge, next_due)))
-        });
-        Sampler::start(samples.boxed(), true)
-    }
-
-    async fn status(
-        &self,
-        caller: &dyn CallerAccess,
-    ) -> Result<(pb::StatusResponse, Vec<AlarmReport>), Status> {
-        caller.authorize(Action::Inspect).await?;
-        let node = &self.node;
-        let mut status = node.status(false).await.map_err(node_error)?;
-        let has_leader = self.has_leader().await;
-        if status.disk_full {
-            status
-                .alarms
-                .push(AlarmReport { name: AlarmReport::NO_SPACE.to_owned(), member: Some(status.id) });
-        }
-        let response = pb::StatusResponse {
-            header: Some(self.header_of(&status).at(status.revision)),
-            db_size: status.store_bytes as i64,
-            db_size_quota: status.quota_bytes as i64,
-            leader: status.replica.leader.filter(|_| has_leader).map_or(0, |leader| leader.0),
-            raft_index: status.replica.committed,
-            raft_term: status.replica.epoch,
-            raft_applied_index: status.replica.applied,
-            is_learner: node.configuration().get(node.id()).is_some_and(|member| !member.votes()),
-            ..Default::default()
-        };
-        Ok((response, status.alarms))
-    }
-
-    async fn observed_alarms(&self) -> Vec<Alarm> {
-        let mut alarms = Vec::new();
-        if self.node.status(false).await.is_ok_and(|status| status.disk_full) {
-            alarms.push(Alarm { kind: AlarmKind::NoSpace, member: self.node.id() });
-        }
-        let links = self.node.measurements().await.map(|measured| measured.links).unwrap_or_default();
-        let diverged = links.iter().filter(|link| link.has_diverged && link.is_heard());
-        alarms.extend(diverged.map(|link| Alarm { kind: AlarmKind::Corrupt, member: link.peer }));
-        alarms
-    }
-
-    async fn members(
-        &self,
-        _caller: &dyn CallerAccess,
-        _local_addr: Option<SocketAddr>,
-    ) -> Result<pb::MemberListResponse, Status> {
-        let configuration = self.node.configuration();
-        let advertised = self.node.advertised().await.map_err(node_error)?;
-        let members = membership::members(&self.node, &configuration, advertised);
-        Ok(pb::MemberListResponse { header: Some(self.header().await?), members })
-    }
-
-    async fn maintenance<'a>(
-        &'a self,
-        _caller: &dyn CallerAccess,
-    ) -> Result<Box<dyn MaintenanceOps + 'a>, Status> {
-        Ok(Box::new(NodeMaintenance { node: &self.node, upstream: self }))
-    }
-
-    async fn add_metrics(&self, metrics: &mut Metrics) -> Result<(), NodeError> {
-        add_node(metrics, &self.node).await
-    }
-}
-
-impl SummarySigner for NodeUpstream {
-    fn sign(&self, nonce: u64, range: &Bytes, summary: &Bytes) -> Option<Bytes> {
-        let statement = ReadSummary::statement(self.node.cluster_id(), nonce, range, summary);
-        Some(self.node.sign(&statement)?.to_bytes())
     }
 }
 

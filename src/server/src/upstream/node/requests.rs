@@ -1,17 +1,22 @@
 //! Passes requests to a node's replica, and converts the replies.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use consensusctl_client::proto::Header;
 use consensusctl_core::{RejectReason, Rejection};
 use consensusctl_kv::{Credential, Op, Payload, Read, Reply, Store};
 use consensusctl_node::{Handle, NodeError, NodeReply};
-use tokio::time::{Instant, sleep};
+use futures_util::future::{FusedFuture as _, FutureExt as _};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::api::errors::{ExecuteResult, node_error, store_error};
 
 /// The pause before a command is proposed again to a cluster that is overloaded.
 const OVERLOAD_PAUSE: Duration = Duration::from_millis(50);
+
+/// How long a node tries to execute a keep-alive before it also asks the leader.
+const RENEWAL_PATIENCE: Duration = Duration::from_millis(250);
 
 type NodeAnswer = Result<NodeReply<Reply>, NodeError>;
 
@@ -23,6 +28,35 @@ pub(super) async fn execute(node: &Handle<Store>, payload: &Payload) -> ExecuteR
         answer = Box::pin(execute_later(node, payload)).await;
     }
     response(node, answer)
+}
+
+/// Executes a keep-alive. If this node fails or is slow, `at_leader` has the leader do the same, and the first reply counts.
+pub(super) async fn renew(
+    node: &Handle<Store>,
+    payload: &Payload,
+    at_leader: impl Future<Output = Option<Reply>>,
+) -> ExecuteResult {
+    let mut here = pin!(node.execute(payload).fuse());
+    let mut failure = match timeout(RENEWAL_PATIENCE, &mut here).await {
+        Ok(Ok(reply)) => return response(node, Ok(reply)),
+        Ok(Err(error)) => Some(error),
+        Err(_) => None,
+    };
+    let mut at_leader = pin!(at_leader.fuse());
+    loop {
+        tokio::select! {
+            answer = &mut here, if !here.is_terminated() => match answer {
+                Ok(reply) => return response(node, Ok(reply)),
+                Err(error) => failure = Some(error),
+            },
+            reply = &mut at_leader, if !at_leader.is_terminated() => if let Some(reply) = reply {
+                return response(node, Ok(NodeReply { reply, epoch: node.epoch() }));
+            },
+            else => break,
+        }
+    }
+    let answer = Err(failure.expect("this node has answered"));
+    response(node, if is_overloaded(&answer) { execute_later(node, payload).await } else { answer })
 }
 
 /// Reads linearizably.

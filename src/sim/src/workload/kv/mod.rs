@@ -27,8 +27,8 @@ use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
 use consensusctl_core::text::counted;
 use consensusctl_core::{Encode as _, FaultModel, Index, NodeId, Proposal, ReadId, State, Ticket, VecMap};
 use consensusctl_kv::{
-    Change, ChangeFeed, Changes, Command, Compacted, Credential, KvError, Payload, Read, Reply, SessionTag,
-    Store,
+    Change, ChangeFeed, Command, Compacted, Credential, KvError, MissedChanges, Payload, Read, Reply,
+    SessionTag, Store,
 };
 use consensusctl_scenario::{Failure, Writer};
 use keepers::Keepers;
@@ -123,7 +123,7 @@ pub(crate) enum Task {
     /// The node serves its simulated client's watch stream.
     Watches,
     /// Past changes were read for a watch.
-    PastRead(Box<Result<Changes, Compacted>>),
+    PastRead(Box<Result<MissedChanges, Compacted>>),
 }
 
 /// Converts a reply into the outcome that the clients' history records.

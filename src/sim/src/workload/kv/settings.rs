@@ -108,12 +108,16 @@ impl WorkloadSettings {
                 background_step: *rng.pick(&[4, 20, store.background_step]),
                 ..store
             },
-            watches: WatchLimits {
-                response_bytes: *rng.pick(&[1 << 10, watches.response_bytes]),
-                fragment_bytes: *rng.pick(&[600, watches.fragment_bytes]),
-                max_queued: *rng.pick(&[2, 20, watches.max_queued]),
-                max_compared: *rng.pick(&[4, watches.max_compared]),
-                max_watches: *rng.pick(&[WATCHES_PER_CLIENT, watches.max_watches]),
+            watches: {
+                let response_bytes = *rng.pick(&[1 << 10, watches.response_bytes]);
+                WatchLimits {
+                    response_bytes,
+                    max_revision_bytes: response_bytes,
+                    fragment_bytes: *rng.pick(&[600, watches.fragment_bytes]),
+                    max_queued: *rng.pick(&[2, 20, watches.max_queued]),
+                    max_compared: *rng.pick(&[4, watches.max_compared]),
+                    max_watches: *rng.pick(&[WATCHES_PER_CLIENT, watches.max_watches]),
+                }
             },
             buffer_bytes: *rng.pick(&[1 << 10, 16 << 10, 8 << 20]),
             max_expiry_votes: *rng.pick(&[1, Expiry::MAX_VOTES]),

@@ -11,7 +11,7 @@ use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
 use consensusctl_core::{Index, StateMachine as _, probe};
 use consensusctl_kv::{
     Action, AuthOp, AuthResponse, AuthResult, Command, Credential, EventBuffer, Generator, KeyRange, KvError,
-    Model, Op, Read, Reply, Response, Store, WatchLimits, WatchRequest, WatchResponseKind,
+    Model, Op, Read, Reply, Response, Store, Update, WatchLimits, WatchRequest, WatchResponseKind,
 };
 
 use super::driver::{StreamDriver, StreamInput};
@@ -135,21 +135,20 @@ impl Eavesdropper {
         self.attempt.iter_mut().for_each(|attempt| attempt.stage = AttemptStage::CatchingUp(status.applied));
     }
 
-    /// Offers new `events` to the eavesdropper's stream. Checks that the stream wakes up for a new authorization once
-    /// its user has lost permission to watch.
-    ///
-    /// `events` must be up to date with `store`. `permissions` is the count of permission changes before the new events.
-    pub(crate) fn on_published(
-        &mut self,
-        store: &Store,
-        events: &EventBuffer,
-        permissions: u64,
-    ) -> CheckResult {
-        let Some(WatchAttempt { credential, stage: AttemptStage::Watching(driver), .. }) = &mut self.attempt
+    /// Offers an update to the eavesdropper's stream. The node has published the changes up to `revision` before it.
+    pub(crate) fn on_update(&mut self, update: &Update, revision: i64) {
+        if let Some(WatchAttempt { stage: AttemptStage::Watching(driver), .. }) = &mut self.attempt {
+            driver.on_update(update, revision);
+        }
+    }
+
+    /// Checks that the stream has woken up for a new authorization if its user has lost permission to watch. `events`
+    /// must be up to date with `store`.
+    pub(crate) fn check_woken(&self, store: &Store, events: &EventBuffer) -> CheckResult {
+        let Some(WatchAttempt { credential, stage: AttemptStage::Watching(driver), .. }) = &self.attempt
         else {
             return Ok(());
         };
-        driver.on_published(events, permissions);
         let action = || Action::Watch(driver.stream.watches.keys().cloned().collect());
         let will_be_checked = !driver.is_asleep() && !driver.stream.is_authorized(events);
         if will_be_checked || store.query(&question(credential, action())).is_ok() {
@@ -216,7 +215,7 @@ impl Eavesdropper {
                     }));
                 }
                 if let Some(lacking) = turn.read {
-                    let past = store.changes(&lacking.keys, lacking.from, usize::MAX);
+                    let past = store.missed_changes(&lacking, usize::MAX);
                     driver.inputs.push_back(StreamInput::Past(past));
                 }
                 true

@@ -6,9 +6,11 @@ pub(super) mod eavesdroppers;
 pub(super) mod gateway;
 pub(super) mod watchers;
 
+use std::sync::Arc;
+
 use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
 use consensusctl_core::text::counted;
-use consensusctl_kv::{WatchResponse, WatchResponseKind};
+use consensusctl_kv::{Store, WatchResponse, WatchResponseKind};
 use consensusctl_telemetry::ClientFact;
 use driver::{StreamInput, Turn};
 use watchers::WatchStream;
@@ -29,7 +31,7 @@ impl<P: Simulated> World<P, Kv> {
         let replica = self.nodes[n].replica.as_ref().expect("the node has just started");
         let mut stream = WatchStream::new(&self.workload.settings);
         programs.feed.set_watched(true, replica.executor.state());
-        programs.feed.drain().for_each(|update| stream.buffer.push(update));
+        programs.feed.drain().for_each(|update| stream.publish(update));
         for request in programs.watcher.reconnect() {
             stream.driver.inputs.push_back(StreamInput::Create(request, None));
         }
@@ -50,13 +52,16 @@ impl<P: Simulated> World<P, Kv> {
     pub(crate) fn publish(&mut self, n: usize) -> CheckResult {
         let programs = &mut self.workload.programs[n];
         let Some(stream) = &mut programs.stream else { return Ok(()) };
-        let permissions = stream.buffer.permissions();
-        if programs.feed.drain().map(|update| stream.buffer.push(update)).count() == 0 {
+        let updates: Vec<_> = programs.feed.drain().collect();
+        if updates.is_empty() {
             return Ok(());
         }
+        for update in updates {
+            programs.eavesdropper.on_update(&update, stream.buffer.through());
+            stream.publish(update);
+        }
         let replica = self.nodes[n].replica.as_ref().expect("only a running node has results");
-        stream.driver.on_published(&stream.buffer, permissions);
-        programs.eavesdropper.on_published(replica.executor.state(), &stream.buffer, permissions)?;
+        programs.eavesdropper.check_woken(replica.executor.state(), &stream.buffer)?;
         self.wake_stream(n, 0);
         self.wake_lock_calls(n)?;
         self.check_sleep(n)
@@ -107,11 +112,16 @@ impl<P: Simulated> World<P, Kv> {
             return Ok(());
         };
         if let Some(lacking) = read {
-            let result = replica.executor.state().changes(&lacking.keys, lacking.from, response_bytes);
+            let result = replica.executor.state().missed_changes(&lacking, response_bytes);
             let at = self.now + programs.watcher.reading_time();
             let step = StageStep::Task(Task::PastRead(Box::new(result)));
             self.queue.at(at, SimEvent::Node { node: n, incarnation: node.incarnation, step });
         }
+        let store = replica.executor.state();
+        let responses: Vec<_> = responses
+            .into_iter()
+            .flat_map(|response| with_changes(response, store, response_bytes))
+            .collect();
         if !stream.driver.is_asleep() || !responses.is_empty() {
             let delay = programs.watcher.delay(!is_calm);
             self.wake_stream(n, delay);
@@ -125,6 +135,7 @@ impl<P: Simulated> World<P, Kv> {
         match self.workload.programs[n].watcher.on_response(response) {
             Ok(None) => Ok(()),
             Ok(Some(request)) => {
+                self.tell_stream(n, StreamInput::Cancel(request.id));
                 self.tell_stream(n, StreamInput::Create(request, None));
                 Ok(())
             }
@@ -155,6 +166,37 @@ impl<P: Simulated> World<P, Kv> {
         }
         first
     }
+}
+
+/// Replaces a response that only names a large revision by responses with its changes, which are read in parts of about
+/// `part_bytes`.
+fn with_changes(response: WatchResponse, store: &Store, part_bytes: usize) -> Vec<WatchResponse> {
+    let WatchResponse { id, revision, what: WatchResponseKind::LargeRevision(request) } = response else {
+        return vec![response];
+    };
+    let mut changes = Vec::new();
+    let mut next = Some(0);
+    while let Some(position) = next {
+        let part = match store.revision_part(&request.keys, revision, position, part_bytes) {
+            Ok(part) => part,
+            // A real node ends the stream, and says this on the client's next one.
+            Err(end) => return vec![WatchResponse { id, revision, what: WatchResponseKind::Compacted(end) }],
+        };
+        let all = part.changes.into_iter().map(|(_, change)| change);
+        changes.extend(all.filter(|change| request.selects(change)).map(Arc::new));
+        next = part.next;
+    }
+    let fragments = changes.chunks(if request.fragment { 1 } else { usize::MAX });
+    let count = fragments.len();
+    let respond = |(number, changes): (usize, &[_])| {
+        let what = WatchResponseKind::Changes {
+            changes: changes.to_vec(),
+            prev_kv: request.prev_kv,
+            more: number < count,
+        };
+        WatchResponse { id, revision, what }
+    };
+    (1..).zip(fragments).map(respond).collect()
 }
 
 fn describe(response: &WatchResponse) -> ClientFact {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use consensusctl_core::simulation::{CheckResult, Rng, Violation};
 use consensusctl_kv::{
-    Change, EventBuffer, Generator, KeyRange, WatchRequest, WatchResponse, WatchResponseKind,
+    Change, EventBuffer, Generator, KeyRange, Update, WatchRequest, WatchResponse, WatchResponseKind,
 };
 
 use super::careless::CarelessClient;
@@ -37,6 +37,11 @@ impl WatchStream {
         let buffer = EventBuffer::new(settings.buffer_bytes);
         let driver = StreamDriver::new(settings.watches, &buffer);
         Self { buffer, driver, is_due: false, careless: CarelessClient::new(settings.watches) }
+    }
+
+    pub(super) fn publish(&mut self, update: Update) {
+        self.driver.on_update(&update, self.buffer.through());
+        self.buffer.push(update);
     }
 }
 

@@ -3,12 +3,19 @@
 //! [`WatchLoop`] decides what a stream does next. If a stream fails a later check of its permissions, it ends with an
 //! error after which clients open another stream, and create their watches again.
 
+mod encoding;
+mod large_revision;
+
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
+use axum::body::Body;
+use axum::extract::Request;
+use axum::response::Response;
+use bytes::{Bytes, BytesMut};
 use consensusctl_client::proto::Header;
 use consensusctl_client::proto::pb::etcdserverpb as pb;
 use consensusctl_client::proto::pb::etcdserverpb::watch_create_request::FilterType;
@@ -16,26 +23,37 @@ use consensusctl_client::proto::pb::etcdserverpb::watch_request::RequestUnion;
 use consensusctl_client::{WatchEnd, unix_seconds};
 use consensusctl_coordination::{WatchAccess, WatchCheck, WatchLoop, WatchStep};
 use consensusctl_kv::{
-    Action, CatchUpRead, KeyRange, KvError, TOKEN_LIFETIME, WatchError, WatchLimits, WatchRequest,
-    WatchResponse, WatchResponseKind,
+    Action, CatchUpRead, Change, EventBuffer, KeyRange, KvError, MissedChanges, TOKEN_LIFETIME,
+    WATCH_RESPONSE_BYTES, WatchError, WatchLimits, WatchRequest, WatchResponse, WatchResponseKind, Watches,
 };
+use encoding::{PART_BYTES, UnsentChanges, begin_message, head_of};
 use futures_util::stream::{BoxStream, SelectAll, StreamExt as _, once, select_all, unfold};
-use tokio::sync::watch;
+use http_body::Frame;
+use http_body_util::StreamBody;
+use large_revision::LargeRevision;
+use tokio::sync::{Semaphore, watch};
 use tokio::task::{JoinSet, yield_now};
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep, timeout};
 use tokio_stream::Stream;
 use tokio_stream::wrappers::IntervalStream;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::codec::{BufferSettings, CompressionEncoding};
+use tonic::{Status, Streaming};
+use tonic_prost::ProstDecoder;
 
-use super::catch_up::{CatchUp, CatchUpMemory};
 use super::stream_task::run_apart;
 use crate::admission::connection_slots::HeldMemory;
+use crate::admission::memory::holding;
 use crate::admission::stream_limit::{Share, StreamHolder};
 use crate::admission::streams::WATCH_BYTES;
 use crate::api::errors::{stopped, store_error_of};
+use crate::api::frames::{ENCODING, failure, response_of, success};
+use crate::node::fanout::FollowedKeys;
 use crate::service::SharedService;
 use crate::service::caller::Caller;
 use crate::service::subscription::Subscription;
+
+/// How many later parts of a large message may wait in the connection's buffer.
+const BUFFERED_PARTS: usize = 2;
 
 /// How long to wait for the first watch request of an unauthenticated caller. As in etcd, the refusal is sent in
 /// response to that request.
@@ -49,27 +67,50 @@ pub(crate) struct WatchService {
     pub(crate) stopped: watch::Receiver<bool>,
 }
 
-#[tonic::async_trait]
-impl pb::watch_server::Watch for WatchService {
-    type WatchStream = BoxStream<'static, Result<pb::WatchResponse, Status>>;
+impl WatchService {
+    /// The path of the service's only method. The gRPC library does not serve it, because it encodes only whole messages.
+    pub(crate) const PATH: &str = "/etcdserverpb.Watch/Watch";
 
-    async fn watch(
-        &self,
-        request: Request<Streaming<pb::WatchRequest>>,
-    ) -> Result<Response<Self::WatchStream>, Status> {
+    /// Serves a stream of watches.
+    pub(crate) async fn serve(self, request: Request) -> Response {
+        let parts = match self.open(request).await {
+            Ok(parts) => parts,
+            Err(status) => return status.into_http(),
+        };
+        let frames = unfold(Some(parts), |parts| async {
+            let mut parts = parts?;
+            Some(match parts.next().await {
+                Some(Ok(part)) => (Frame::data(part), Some(parts)),
+                Some(Err(status)) => (failure(&status), None),
+                None => (success(), None),
+            })
+        });
+        response_of(Body::new(StreamBody::new(frames.fuse().map(Ok::<_, Infallible>))))
+    }
+
+    /// Admits the caller, and returns the parts of the encoded responses.
+    async fn open(&self, request: Request) -> Result<BoxStream<'static, Result<Bytes, Status>>, Status> {
+        let compression = match request.headers().get(ENCODING).map(AsRef::as_ref) {
+            None | Some(b"identity") => None,
+            Some(b"gzip") => Some(CompressionEncoding::Gzip),
+            Some(_) => return Err(Status::unimplemented("requests can be compressed only with gzip")),
+        };
+        let request = tonic::Request::from_http(request);
         let caller = self.service.caller_of(&request);
-        let requests = request.into_inner();
+        let decoder = ProstDecoder::new(BufferSettings::default());
+        let max_bytes = Some(self.service.settings.max_message_bytes());
+        let requests = Streaming::new_request(decoder, request.into_inner(), compression, max_bytes);
         if let Err(status) = self.service.authorize_at(&caller, WatchAccess::FRESHNESS, Action::LogIn).await {
             let why = store_error_of(&status).ok_or(status)?;
-            let header = self.service.upstream.stream_header().await?;
-            return Ok(Response::new(once(refuse(requests, header, why)).chain(linger()).boxed()));
+            let header = self.service.upstream.reports.stream_header();
+            return Ok(once(refuse(requests, header, why)).chain(linger()).boxed());
         }
         let holder = StreamHolder::new(self.service.flow(&caller).await?);
         let permit = self.service.queues.streams.watches.take(&holder)?;
-        let mut subscription = Subscription::start(&self.service.upstream).await?;
+        let subscription = Subscription::start(&self.service.upstream).await?;
         let session = WatchSession {
-            stream: WatchLoop::new(WatchLimits::default(), &subscription.events()),
-            header: self.service.upstream.stream_header().await?,
+            stream: WatchLoop::new(WatchLimits::default(), &subscription.look().0),
+            header: self.service.upstream.reports.stream_header(),
             subscription,
             holder: holder.clone(),
             permits: BTreeMap::new(),
@@ -80,7 +121,10 @@ impl pb::watch_server::Watch for WatchService {
                 self.service.end_of_streams(&caller).await?,
             ),
             past: JoinSet::new(),
-            caught_up: CatchUpMemory::None,
+            unsent: UnsentChanges::default(),
+            large_revision: None,
+            buffered_parts: Arc::new(Semaphore::new(BUFFERED_PARTS)),
+            caught_up: None,
             queued: caller.hold(0),
             service: Arc::clone(&self.service),
             caller,
@@ -88,12 +132,9 @@ impl pb::watch_server::Watch for WatchService {
             _permit: permit,
         };
         // The connection's own task runs the session, which saves waking another one for each change.
-        Ok(Response::new(holder.serve(unfold(Some(Box::new(session)), |session| async {
-            let mut session = session?;
-            let response = session.next().await;
-            let session = response.is_ok().then_some(session);
-            Some((response, session))
-        }))))
+        Ok(holder.serve(unfold(Box::new(session), |mut session| async {
+            Some((session.next_part().await, session))
+        })))
     }
 }
 
@@ -113,13 +154,28 @@ async fn refuse(
     mut requests: Streaming<pb::WatchRequest>,
     header: Header,
     why: KvError,
-) -> Result<pb::WatchResponse, Status> {
+) -> Result<Bytes, Status> {
     drop(timeout(REFUSAL_TIMEOUT, requests.message()).await);
-    Ok(response(
-        header,
-        WatchResponse { id: -1, revision: 0, what: WatchResponseKind::Refused(WatchError::Denied(why)) },
-    ))
+    let refusal =
+        WatchResponse { id: -1, revision: 0, what: WatchResponseKind::Refused(WatchError::Denied(why)) };
+    let mut message = BytesMut::new();
+    begin_message(&mut message, &head_of(header, &refusal), 0);
+    Ok(message.freeze())
 }
+
+/// What a watch holds until it ends.
+struct WatchGuards {
+    _keys: FollowedKeys,
+    /// Its share of the port's memory for watches.
+    _share: Share,
+    /// Its share of a member's memory quota.
+    _held: Option<HeldMemory>,
+    /// Its entry in the count of open watches.
+    _count: Arc<()>,
+}
+
+/// The changes that were read for a watch that is behind, and the memory that they take.
+type CaughtUp = (Result<MissedChanges, WatchEnd>, Option<HeldMemory>);
 
 /// A running check that must finish before a watch is created.
 ///
@@ -131,18 +187,22 @@ struct WatchSession {
     header: Header,
     subscription: Subscription,
     stream: WatchLoop,
-    /// The guards of each watch, by watch id: its share of the port's memory for watches, its share of a member's
-    /// memory quota, and its entry in the count of open watches.
-    permits: BTreeMap<i64, (Share, Option<HeldMemory>, Arc<()>)>,
+    /// The guards of each watch, by its id.
+    permits: BTreeMap<i64, WatchGuards>,
     holder: StreamHolder,
     /// The client's requests. A `SelectAll` polls a stream only after that stream has woken it, so waiting for requests
     /// costs nothing while changes are passed on.
     requests: SelectAll<Streaming<pb::WatchRequest>>,
     signals: SelectAll<BoxStream<'static, Signal>>,
     /// The task that reads past changes for a watch that is behind. It runs even while the client does not read.
-    past: JoinSet<Result<CatchUp, Status>>,
+    past: JoinSet<Result<CaughtUp, Status>>,
+    /// The rest of the message that is being sent.
+    unsent: UnsentChanges,
+    /// The rest of the revision that is being sent from the store.
+    large_revision: Option<Box<LargeRevision>>,
+    buffered_parts: Arc<Semaphore>,
     /// The memory of the past changes that wait for the client.
-    caught_up: CatchUpMemory,
+    caught_up: Option<HeldMemory>,
     /// The memory of the new changes that wait for the client.
     queued: Option<HeldMemory>,
     service: Arc<SharedService>,
@@ -156,35 +216,86 @@ struct WatchSession {
 }
 
 impl WatchSession {
-    /// Waits for the next response on the watch stream. An error ends the stream.
+    /// Waits for the next part of the encoded responses. An error ends the stream.
     ///
     /// This method drives the stream, and is called only while the client is reading. The method may therefore stop
     /// for good at its first `await`, where it must hold nothing that is shared or uncounted: see [`run_apart`].
-    async fn next(&mut self) -> Result<pb::WatchResponse, Status> {
-        let mut has_yielded = false;
+    async fn next_part(&mut self) -> Result<Bytes, Status> {
         loop {
-            match self.stream.step(|| self.subscription.events()) {
-                WatchStep::Send(watch_response) => {
-                    if let WatchResponseKind::Compacted(_) | WatchResponseKind::Failed(_) =
-                        &watch_response.what
-                    {
-                        self.permits.remove(&watch_response.id);
-                    }
-                    if let WatchResponseKind::Changes { changes, .. } = &watch_response.what {
-                        self.caught_up.on_sent(changes.iter().map(Arc::as_ref));
-                    }
-                    self.count_memory();
-                    return Ok(response(self.header, watch_response));
-                }
+            let is_in_message = !self.unsent.is_empty() || self.large_revision.is_some();
+            let place = if is_in_message {
+                Arc::clone(&self.buffered_parts).acquire_owned().await.ok()
+            } else {
+                None
+            };
+            let part = if let Some(revision) = self.large_revision.take() {
+                let part;
+                (part, self.large_revision) = run_apart(revision.next_part()).await?;
+                part
+            } else {
+                self.encode_responses().await?
+            };
+            if !part.is_empty() {
+                return Ok(if place.is_some() { holding(part, place) } else { part });
+            }
+        }
+    }
+
+    /// Waits for something to send, and encodes as much of the waiting responses as fits into a part.
+    async fn encode_responses(&mut self) -> Result<Bytes, Status> {
+        let mut part = BytesMut::new();
+        loop {
+            if self.unsent.is_empty() {
+                let response = self.next_response().await?;
+                self.begin(response, &mut part);
+            }
+            self.unsent.fill(&mut part);
+            if part.len() >= PART_BYTES
+                || self.large_revision.is_some()
+                || !self.stream.watches.has_responses()
+            {
+                self.count_memory();
+                return Ok(part.freeze());
+            }
+        }
+    }
+
+    /// Begins to encode a response.
+    fn begin(&mut self, response: WatchResponse, part: &mut BytesMut) {
+        let head = head_of(self.header, &response);
+        match response.what {
+            WatchResponseKind::Changes { changes, prev_kv, .. } => {
+                self.unsent = UnsentChanges::begin(part, &head, changes, prev_kv);
+            }
+            WatchResponseKind::LargeRevision(request) => {
+                let replica =
+                    self.service.upstream.replica.clone().expect("only a store names a large revision");
+                self.large_revision =
+                    Some(Box::new(LargeRevision::new(replica, request, response.revision, head)));
+            }
+            WatchResponseKind::Compacted(_) | WatchResponseKind::Failed(_) => {
+                self.permits.remove(&response.id);
+                begin_message(part, &head, 0);
+            }
+            _ => begin_message(part, &head, 0),
+        }
+    }
+
+    /// Takes the stream's steps until it has a response. Does not wait if it already has one.
+    async fn next_response(&mut self) -> Result<WatchResponse, Status> {
+        loop {
+            let latest = |watches: &mut Watches| {
+                // Each stream counts the changes that it shares with others, but reading them from the store is slower.
+                let is_scarce = self.queued.as_ref().is_some_and(|held| !held.is_plentiful());
+                let reads_store = is_scarce && self.service.upstream.replica.is_some();
+                watches.set_max_revision_bytes(if reads_store { WATCH_RESPONSE_BYTES } else { usize::MAX });
+                look(&self.subscription, watches)
+            };
+            match self.stream.step(latest) {
+                WatchStep::Send(response) => return Ok(response),
                 WatchStep::Wait => {
                     self.count_memory();
                     self.handle_event().await?;
-                }
-                // A check keeps megabytes of events, so the earlier responses must be on their way first.
-                WatchStep::Authorize(_) if !has_yielded => {
-                    self.stream.postpone_check();
-                    yield_now().await;
-                    has_yielded = true;
                 }
                 WatchStep::Authorize(action) => {
                     let service = Arc::clone(&self.service);
@@ -215,18 +326,30 @@ impl WatchSession {
     fn count_memory(&mut self) {
         let watches = &self.stream.watches;
         if !watches.has_responses() {
-            self.caught_up = CatchUpMemory::None;
+            self.caught_up = None;
         }
-        if let Some(held) = self.queued.as_mut().filter(|held| held.bytes() != watches.queued_bytes()) {
-            held.set(watches.queued_bytes());
+        let bytes = if watches.has_responses() { watches.queued_bytes() } else { self.unsent.bytes() };
+        if let Some(held) = self.queued.as_mut().filter(|held| held.bytes() != bytes) {
+            held.set(bytes);
         }
     }
 
     /// Starts to read the changes that a watch lacks.
-    fn read_past(&mut self, CatchUpRead { keys, from }: CatchUpRead) {
-        let first = self.subscription.past(keys.clone(), from);
-        let second = self.subscription.past(keys, from);
-        self.past.spawn(CatchUp::read(first, second, self.caller.memory()));
+    fn read_past(&mut self, read: CatchUpRead) {
+        let memory = self.caller.memory();
+        let reading = self.service.upstream.changes.past_changes(read, memory.clone());
+        self.past.spawn(async move {
+            let missed = reading.await?;
+            let bytes = match &missed {
+                Ok(MissedChanges::Changes(read)) => read.changes.iter().map(Change::bytes).sum(),
+                Ok(MissedChanges::LargeRevision) | Err(_) => 0,
+            };
+            Ok((missed, memory.map(|memory| memory.hold(bytes))))
+        });
+    }
+
+    fn events(&mut self) -> EventBuffer {
+        look(&self.subscription, &mut self.stream.watches)
     }
 
     /// Waits for the next event, and handles it.
@@ -244,20 +367,27 @@ impl WatchSession {
                     self.stream.on_admitted(&check);
                     self.carry_out(request);
                 }
-                (_, Err(why)) => self.stream.watches.refuse(WatchError::Denied(why), &self.subscription.events()),
+                (_, Err(why)) => {
+                    let events = self.events();
+                    self.stream.watches.refuse(WatchError::Denied(why), &events);
+                }
             },
-            () = self.subscription.changed_for(&mut self.stream.watches) => {}
+            () = self.subscription.changed() => {}
             Some(read) = self.past.join_next() => {
-                let CatchUp { changes, memory } = read.map_err(|error| Status::internal(error.to_string()))??;
-                self.caught_up = memory;
-                match changes {
-                    Ok(changes) => self.stream.watches.on_read(Ok(changes), &self.subscription.events()),
-                    Err(WatchEnd::Compacted(end)) => self.stream.watches.on_read(Err(end), &self.subscription.events()),
+                let missed;
+                (missed, self.caught_up) = read.map_err(|error| Status::internal(error.to_string()))??;
+                let events = self.events();
+                match missed {
+                    Ok(missed) => self.stream.watches.on_read(Ok(missed), &events),
+                    Err(WatchEnd::Compacted(end)) => self.stream.watches.on_read(Err(end), &events),
                     Err(end) => self.stream.watches.on_failed_read(end.to_string()),
                 }
             }
             Some(signal) = self.signals.next() => match signal {
-                Signal::Progress => self.stream.watches.notify_progress(),
+                Signal::Progress => {
+                    self.events();
+                    self.stream.watches.notify_progress();
+                }
                 Signal::End(why) => return Err(why),
             },
         }
@@ -268,7 +398,7 @@ impl WatchSession {
         let RequestUnion::CreateRequest(create) = &request else { return self.carry_out(request) };
         // The client may already know about changes that have not arrived here. A watch from now on must not return
         // these, and no watch begins at an earlier revision than the client has seen.
-        let events = self.subscription.events();
+        let events = self.events();
         let check = WatchAccess::before_creating(watch_request(create).keys, &events);
         let has_arrived = (1..=events.through()).contains(&create.start_revision);
         let synced = (!has_arrived).then(|| self.subscription.sync());
@@ -290,6 +420,7 @@ impl WatchSession {
         match request {
             RequestUnion::CreateRequest(create) => self.create(watch_request(&create)),
             RequestUnion::CancelRequest(cancel) => {
+                self.events();
                 self.stream.watches.cancel(cancel.watch_id);
                 self.permits.remove(&cancel.watch_id);
             }
@@ -298,16 +429,25 @@ impl WatchSession {
     }
 
     fn create(&mut self, request: WatchRequest) {
-        let events = self.subscription.events();
+        let keys = self.subscription.follow(request.keys.clone());
+        let events = self.events();
         let bytes = WATCH_BYTES + request.keys.key.len() + request.keys.range_end.len();
         let Some(permit) = self.service.queues.streams.watch_memory.take(&self.holder, bytes) else {
             return self.stream.watches.refuse(WatchError::NoMemory, &events);
         };
         if let Some(id) = self.stream.watches.create(request, &events) {
             let held = self.caller.hold_if_member(bytes);
-            self.permits.insert(id, (permit, held, Arc::clone(&self.service.activity.watches)));
+            let count = Arc::clone(&self.service.activity.watches);
+            self.permits.insert(id, WatchGuards { _keys: keys, _share: permit, _held: held, _count: count });
         }
     }
+}
+
+/// Returns the latest changes, after moving `watches` past the revisions that do not concern them.
+fn look(subscription: &Subscription, watches: &mut Watches) -> EventBuffer {
+    let (events, quiet) = subscription.look();
+    watches.skip(quiet);
+    events
 }
 
 /// Waits for the permission check of the request in `waiting`, and returns the request with the check's result. Never
@@ -371,33 +511,5 @@ fn watch_request(create: &pb::WatchCreateRequest) -> WatchRequest {
         no_delete: filters.contains(&FilterType::Nodelete),
         progress_notify: create.progress_notify,
         fragment: create.fragment,
-    }
-}
-
-fn response(header: Header, watch_response: WatchResponse) -> pb::WatchResponse {
-    let WatchResponse { id, revision, what } = watch_response;
-    let response =
-        pb::WatchResponse { header: Some(header.at(revision)), watch_id: id, ..pb::WatchResponse::default() };
-    match what {
-        WatchResponseKind::Created => pb::WatchResponse { created: true, ..response },
-        WatchResponseKind::Refused(error) => {
-            pb::WatchResponse { created: true, canceled: true, cancel_reason: error.to_string(), ..response }
-        }
-        WatchResponseKind::Cancelled => pb::WatchResponse { canceled: true, ..response },
-        WatchResponseKind::Failed(reason) => {
-            pb::WatchResponse { canceled: true, cancel_reason: reason, ..response }
-        }
-        WatchResponseKind::Compacted(compacted) => pb::WatchResponse {
-            canceled: true,
-            compact_revision: compacted.revision,
-            cancel_reason: KvError::Compacted.to_string(),
-            ..response
-        },
-        WatchResponseKind::Changes { changes, prev_kv, more } => {
-            let events =
-                changes.iter().map(|change| consensusctl_client::proto::to_event(change, prev_kv)).collect();
-            pb::WatchResponse { events, fragment: more, ..response }
-        }
-        WatchResponseKind::Progress => response,
     }
 }

@@ -8,19 +8,11 @@
 //! has to wait can therefore have its keys [counted](count_request), and is then weighed again.
 
 use bytes::Bytes;
-use consensusctl_kv::{
+
+use crate::{
     Compare, CompareTarget, DeleteRangeRequest, LeaseOp, Op, PutRequest, RangeRequest, SortTarget, TxnOp,
     TxnRequest,
 };
-
-/// The work that expensive writes may have in progress together.
-pub(super) const MAX_WRITE_UNITS: usize = 4 * SCAN_UNITS;
-
-/// The work that expensive reads may have in progress together, if these reads hold up only each other.
-pub(super) const MAX_READ_UNITS: usize = 64 * SCAN_UNITS;
-
-/// The work that expensive reads may have in progress together, if these reads enter the log.
-pub(super) const MAX_ORDERED_READ_UNITS: usize = 2 * SCAN_UNITS;
 
 /// The most work that a cheap operation has. A compare-and-swap of a few keys is cheap.
 const MAX_CHEAP_UNITS: usize = 16;
@@ -38,7 +30,7 @@ const INDEX_UNITS: usize = 8;
 const STEP_UNITS: usize = 32;
 
 /// The weight of a pass over a large range of keys, or over all leases.
-const SCAN_UNITS: usize = 1024;
+pub const SCAN_UNITS: usize = 1024;
 
 /// The weight of rewriting much of the store in a way that a caller can repeat at will.
 ///
@@ -46,14 +38,14 @@ const SCAN_UNITS: usize = 1024;
 const REWRITE_UNITS: usize = 2 * SCAN_UNITS;
 
 /// The number of keys in ranges that have not been counted.
-pub(crate) const UNCOUNTED: usize = usize::MAX;
+pub const UNCOUNTED: usize = usize::MAX;
 
 /// The end of a range that has all keys from its first key on.
 const NO_END: &[u8] = b"\0";
 
 /// The units of work that `op` may cause if none of its ranges has more than `keys` keys; `None` if the operation is
 /// cheap.
-pub(crate) fn expensive_work(op: &Op, keys: usize) -> Option<usize> {
+pub fn expensive_work(op: &Op, keys: usize) -> Option<usize> {
     let is_undoable_txn = matches!(op, Op::Txn(_)) && op.may_be_undone();
     let scale = Scale { keys, max_deletion_units: if is_undoable_txn { REWRITE_UNITS } else { SCAN_UNITS } };
     let units = match op {
@@ -72,9 +64,14 @@ pub(crate) fn expensive_work(op: &Op, keys: usize) -> Option<usize> {
     (units > MAX_CHEAP_UNITS).then_some(units)
 }
 
+/// Whether `op` may take about as long as a pass over a large range of keys.
+pub(crate) fn may_be_slow(op: &Op) -> bool {
+    expensive_work(op, UNCOUNTED).is_some_and(|units| units >= SCAN_UNITS / 2)
+}
+
 /// A cheap read that counts the keys of all ranges in `op`, and the keys between those ranges; `None` if no count would
 /// make the operation lighter.
-pub(crate) fn count_request(op: &Op) -> Option<RangeRequest> {
+pub fn count_request(op: &Op) -> Option<RangeRequest> {
     if expensive_work(op, 0) == expensive_work(op, UNCOUNTED) {
         return None;
     }
@@ -191,9 +188,8 @@ fn lease_units(op: &LeaseOp) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use consensusctl_kv::CompareResult;
-
     use super::*;
+    use crate::CompareResult;
 
     fn range(key: &'static str, range_end: &'static str) -> RangeRequest {
         RangeRequest { key: key.into(), range_end: range_end.into(), ..RangeRequest::default() }
