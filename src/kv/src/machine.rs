@@ -11,8 +11,8 @@ use consensusctl_core::{
 use crate::mvcc::bucket::BucketSlot;
 use crate::snapshot::restore::Restore;
 use crate::snapshot::{FORMAT, StoreSnapshot};
-use crate::work::may_be_slow;
-use crate::{Payload, Read, Reply, Response, Store};
+use crate::work::{UNCOUNTED, count_request, may_be_slow};
+use crate::{Op, Payload, Read, Reply, Response, Store};
 
 /// For how many slots a snapshot that is pinned for a download stays in memory, unless it is replaced earlier.
 ///
@@ -86,8 +86,17 @@ impl StateMachine for Store {
         !read.op.reads_one_key() && !read.op.only_counts()
     }
 
-    fn is_slow_command(bytes: &Bytes) -> bool {
-        matches!(Payload::from_bytes(bytes.clone()), Ok(Payload::Client(_, command)) if may_be_slow(&command.op))
+    fn is_slow_command(store: Option<&Self>, bytes: &Bytes) -> bool {
+        let Ok(Payload::Client(credential, command)) = Payload::from_bytes(bytes.clone()) else {
+            return false;
+        };
+        // The count is made in the sender's name, so that a delay does not reveal the size of a forbidden range.
+        let keys = store.and_then(|store| {
+            let count = Read { credential, op: Op::Range(count_request(&command.op)?) };
+            let Ok(Response::Range(range)) = store.query(&count) else { return None };
+            usize::try_from(range.count).ok()
+        });
+        may_be_slow(&command.op, keys.unwrap_or(UNCOUNTED))
     }
 
     fn has_background_work(&self) -> bool {

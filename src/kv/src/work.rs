@@ -64,9 +64,9 @@ pub fn expensive_work(op: &Op, keys: usize) -> Option<usize> {
     (units > MAX_CHEAP_UNITS).then_some(units)
 }
 
-/// Whether `op` may take about as long as a pass over a large range of keys.
-pub(crate) fn may_be_slow(op: &Op) -> bool {
-    expensive_work(op, UNCOUNTED).is_some_and(|units| units >= SCAN_UNITS / 2)
+/// Whether `op` may take about as long as a pass over a large range, if none of its ranges has more than `keys` keys.
+pub(crate) fn may_be_slow(op: &Op, keys: usize) -> bool {
+    expensive_work(op, keys).is_some_and(|units| units >= SCAN_UNITS / 2)
 }
 
 /// A cheap read that counts the keys of all ranges in `op`, and the keys between those ranges; `None` if no count would

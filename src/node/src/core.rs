@@ -10,7 +10,7 @@ use consensusctl_coordination::MemberTracker;
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{
     Attack, FaultModel, Index, Input, LostCommit, Message as _, NodeId, Pressure, Protocol, RejectReason,
-    Rejection, Role, Shortage, SnapshotSize, StateMachine, Status, Ticket, Time, TraceEvent,
+    Rejection, Role, Shortage, SnapshotSize, State, StateMachine, Status, Ticket, Time, TraceEvent,
 };
 use consensusctl_engine::{
     CHECK_INTERVAL, ClientCall, CoreInput, CoreLoop, CoreOutput, Effects, Event, ExecutorWork, LogJob,
@@ -19,7 +19,7 @@ use consensusctl_engine::{
 use consensusctl_net::transport::{Gate, Inbox, InboxSender, LinkEvents, Links, Received};
 use consensusctl_telemetry::scene::{LogView, NodeInspection, Sample};
 use consensusctl_telemetry::{FaultFact, HealFact, MessageId, MessageRecord, NodeStatus, RawEvent, Recorder};
-use tokio::sync::mpsc::UnboundedReceiver;
+use tokio::sync::mpsc::{UnboundedReceiver, WeakUnboundedSender};
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
@@ -79,6 +79,8 @@ pub(crate) struct Core<P: Wire, M: StateMachine> {
     pub(crate) sequencer: Sequencer<P, M>,
     pub(crate) batch_loop: CoreLoop<P, M, Responder<M::Reply>, MessageId>,
     pub(crate) work_share: WorkShare<Received<P::Message>>,
+    /// The core's own channel for requests, which must close with the last handle.
+    pub(crate) requests: WeakUnboundedSender<CoreRequest<M>>,
     pub(crate) work: Work<M>,
     pub(crate) applied: QuietProgress,
     pub(crate) links: Links<P>,
@@ -244,6 +246,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         }
         self.push_messages(batch);
         let controls = self.push_requests(batch);
+        self.weigh_requests();
         loop {
             let now = self.clock.now();
             let Some(input) = self.batch_loop.next_input(now, wall_time, &mut self.sequencer) else { break };
@@ -268,6 +271,25 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         }
     }
 
+    /// Asks the apply thread which of the requests that wait for their turn are quick in its state.
+    fn weigh_requests(&mut self) {
+        let waiting = self.work_share.begin_weighing();
+        if waiting.is_empty() {
+            return;
+        }
+        let core = self.requests.clone();
+        let weigh = move |state: &State<M>| {
+            let is_slow = |command| M::is_slow_command(Some(state), command);
+            let quick = waiting.iter().filter(|(_, commands)| !commands.iter().any(is_slow));
+            if let Some(core) = core.upgrade() {
+                // The node may be stopping.
+                let _ = core.send(CoreRequest::QuickRequests(quick.map(|(key, _)| *key).collect()));
+            }
+        };
+        // If the apply thread has ended, it has logged why.
+        let _ = self.work.apply.send(ToApply::Inspect(Box::new(weigh)));
+    }
+
     /// Passes the requests of a batch to the core loop, except for the control requests, which are returned.
     fn push_requests(&mut self, batch: &mut InputBatch<P, M>) -> Vec<ControlRequest> {
         let mut controls = Vec::new();
@@ -287,6 +309,11 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
                 }
                 CoreRequest::TransferLeadership(to) => {
                     self.batch_loop.push_instruction(Input::TransferLeadership(to));
+                }
+                CoreRequest::QuickRequests(keys) => {
+                    for Received { from, id, message } in self.work_share.on_weighed(keys) {
+                        self.batch_loop.push_message(from, message, id);
+                    }
                 }
                 CoreRequest::Control(request) => controls.push(request),
             }
@@ -328,7 +355,9 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
                         reply.send(Err(refusal.clone().into()));
                     }
                 }
-                CoreRequest::ShortenLog | CoreRequest::TransferLeadership(_) => {}
+                CoreRequest::ShortenLog
+                | CoreRequest::TransferLeadership(_)
+                | CoreRequest::QuickRequests(_) => {}
                 CoreRequest::Control(request) => self.answer_control(request),
             }
         }

@@ -12,6 +12,7 @@ use consensusctl_telemetry::{Histogram, LinkReport, NodeStatus};
 use tokio::sync::oneshot;
 
 use crate::reply::Responder;
+use crate::work_share::RequestKey;
 
 /// A client request that has to go through the consensus protocol, with the channel for its answer.
 pub(crate) type NodeCall<M> = ClientCall<M, Responder<<M as StateMachine>::Reply>>;
@@ -23,6 +24,8 @@ pub(crate) enum CoreRequest<M: StateMachine> {
     /// Asks the node to retain as little log as possible, because disk space is tight.
     ShortenLog,
     TransferLeadership(Option<NodeId>),
+    /// The apply thread has weighed the requests that wait for their turn, and found these to be quick.
+    QuickRequests(Vec<RequestKey>),
     Control(ControlRequest),
 }
 

@@ -115,8 +115,8 @@ async fn all_end_as_unavailable(calls: EndlessCalls) {
 /// Waits until the server renews the lease of [`open_endless_calls`].
 fn renews_the_lease(address: &str) {
     eventually("the lease is renewed", || {
-        let answer = post(address, "lease/keepalive", &json!({"ID": 1}));
-        (answer["result"]["TTL"] == "600").then_some(())
+        let (_, answer) = http(address, "POST /v3/lease/keepalive", &[], r#"{"ID": 1}"#);
+        answer.contains(r#""TTL":"600""#).then_some(())
     });
 }
 

@@ -522,7 +522,8 @@ async fn watch(address: &str, create: &WatchCreateRequest, expected: Option<&Tol
         let response = tokio::time::timeout(TIMEOUT, responses.message()).await;
         let response = response.unwrap_or_else(|_| panic!("{create:?} at {address}: only {told:?}"));
         let response = response.unwrap().unwrap();
-        let is_progress = !response.created && !response.canceled && response.events.is_empty();
+        // A watch that is behind may report its own progress earlier.
+        let is_progress = response.watch_id == -1 && !response.created && !response.canceled;
         told.created |= response.created;
         told.cancelled |= response.canceled;
         told.compacted = told.compacted.max(response.compact_revision);

@@ -150,9 +150,9 @@ pub trait StateMachine: Clone + Debug + Default + Send + Sync + 'static {
         false
     }
 
-    /// Whether an encoded command may take long in some state. Under BFT, each origin has one request with such commands
-    /// at a time.
-    fn is_slow_command(_command: &Bytes) -> bool {
+    /// Whether an encoded command may take long in `state`, or in any state if that is `None`. Must be quick itself.
+    /// Under BFT, each origin has one request with such commands at a time.
+    fn is_slow_command(_state: Option<&Self>, _command: &Bytes) -> bool {
         false
     }
 

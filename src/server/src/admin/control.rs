@@ -363,8 +363,8 @@ impl ControlService for Control {
     }
 }
 
-/// Takes an answered call off its member's rate limit. A member makes one such call at a time for all its clients, and
-/// must not lose its link to their load.
+/// Takes an answered call off its member's rate limit. A member makes such calls in rounds for all its clients, and
+/// begins the next round only after the answers.
 fn refund(extensions: &Extensions) {
     if let Some(connection) = extensions.get::<ConnectionInfo>() {
         connection.memory.refund_call();

@@ -1,9 +1,9 @@
 //! A client makes many small requests with huge results, or does not read the results.
 
-use consensusctl_client::NodeClient;
 use consensusctl_client::proto::pb::etcdserverpb::kv_client::KvClient;
 use consensusctl_client::proto::pb::etcdserverpb::{self as pb, request_op::Request};
-use consensusctl_kv::{KeyRange, WatchRequest};
+use consensusctl_client::{Client, Options};
+use consensusctl_kv::KeyRange;
 use futures_util::future::join_all;
 use tonic::transport::Channel;
 
@@ -150,18 +150,21 @@ fn a_gateway_holds_only_the_part_of_a_large_deletion_that_its_callers_watch() {
                 let (key, value) = (format!("k{number:03}").into(), vec![0; 1 << 20].into());
                 client.put(pb::PutRequest { key, value, ..Default::default() }).await.unwrap();
             }
-            let request =
-                WatchRequest { keys: KeyRange::prefix("k00".into()), prev_kv: true, ..Default::default() };
-            let mut watch =
-                NodeClient::new(&gateway.address, None, TIMEOUT).unwrap().watch(&request).await.unwrap();
+            let caller = Client::connect(&[&gateway.address], Options::default()).await.unwrap();
+            let mut watch = caller.watch(&KeyRange::prefix("k00".into()), 1);
+            let mut see_all_keys = async || {
+                let mut changes = 0;
+                while changes < WATCHED_KEYS {
+                    changes +=
+                        tokio::time::timeout(TIMEOUT, watch.next()).await.unwrap().unwrap().changes.len();
+                }
+            };
+            see_all_keys().await;
             let before = mib(gateway.pid(), "VmRSS:").unwrap();
 
             let all = pb::DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: false };
             client.delete_range(all).await.unwrap();
-            let mut deleted = 0;
-            while deleted < WATCHED_KEYS {
-                deleted += tokio::time::timeout(TIMEOUT, watch.next()).await.unwrap().unwrap().changes.len();
-            }
+            see_all_keys().await;
             let added = mib(gateway.pid(), "VmHWM:").unwrap() - before;
             assert!(added < KEYS as u64 * 2 / 3, "{protocol}: the deletion has added {added} MiB");
         });

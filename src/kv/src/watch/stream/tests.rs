@@ -443,7 +443,7 @@ fn each_range_gets_its_part_of_a_revision_in_the_order_of_the_writes() {
 
 #[test]
 fn a_revision_that_is_too_large_to_hold_is_only_named_between_its_neighbours() {
-    let limits = WatchLimits { max_revision_bytes: 500, ..WatchLimits::default() };
+    let limits = WatchLimits { response_bytes: 500, max_revision_bytes: 500, ..WatchLimits::default() };
     let request = watch(KeyRange::ALL, 0);
     let (mut node, mut watches) = watching(limits, std::slice::from_ref(&request));
     node.put("a", "");

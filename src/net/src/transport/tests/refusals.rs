@@ -106,7 +106,7 @@ async fn no_one_can_connect_under_the_name_of_another() {
     let mut one = cluster.start(1).await;
     let mut two = cluster.start(2).await;
     until("connected", || [&one, &two].map(|it| it.links.connected().len()) == [1, 1]).await;
-    let as_if = |name: u64, key: NodeId, callee: u64| {
+    let as_holder = |caller: Option<NodeId>, name: u64, key: NodeId, callee: u64| {
         let keys = cluster.keys(key);
         let identity = Identity { cluster_id: 7, me: NodeId(name), protocol: "toy", instance: name, keys };
         let cluster = &cluster;
@@ -115,13 +115,13 @@ async fn no_one_can_connect_under_the_name_of_another() {
                 write_introduction(&identity.introduce(NodeId(callee)), all);
                 all.insert("peer-id", AsciiMetadataValue::from(1));
             };
-            let caller = Some(NodeId(name));
             open_stream_with(cluster, caller, introduce)
                 .await
                 .map(drop)
                 .map_err(|status| status.message().to_owned())
         }
     };
+    let as_if = |name, key, callee| as_holder(None, name, key, callee);
     let refused = |name: u64| Err(format!("the stream is not signed with the key of {name}"));
     let client = CLIENT.0;
     assert_eq!(as_if(client, NodeId(3), 1).await, refused(client));
@@ -132,6 +132,10 @@ async fn no_one_can_connect_under_the_name_of_another() {
     );
     two.send(1, ToyMessage::ask(5));
     assert_eq!(one.receive().await, (2, ToyMessage::ask(5)), "the real one is still connected");
+    assert_eq!(
+        as_holder(Some(NodeId(9)), client, CLIENT, 1).await,
+        Err("the client has the certificate of node 9, which is no member".to_owned())
+    );
     assert_eq!(as_if(client, CLIENT, 1).await, Ok(()));
     assert_eq!(two.received(), None);
 }
