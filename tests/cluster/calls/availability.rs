@@ -202,7 +202,8 @@ async fn clients_leave_a_pbft_replica_whose_disk_has_stalled() {
 fn a_raft_follower_whose_disk_has_stalled_renews_leases_with_the_rights_of_its_caller() {
     let lab = healthy_cluster("raft");
     let (leader, follower) = leader_and_follower(&lab);
-    let (leader, address) = (lab.address(leader), lab.address(follower));
+    let leader = lab.address(leader);
+    let address = lab.address(follower);
     post(&leader, "lease/grant", &json!({"ID": 1, "TTL": 600}));
     post(&leader, "kv/put", &json!({"key": bytes("key"), "lease": 1}));
     for name in ["root", "nobody"] {

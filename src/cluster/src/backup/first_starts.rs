@@ -87,8 +87,8 @@ impl FirstStarts {
 
     /// The rollback marker of a node that is given none: a file beside the node's record in the `state` directory.
     ///
-    /// Its name has the cluster's id, so it never stands in the way of a cluster that starts over. Returns `None` if there is
-    /// no marker yet, and the state directory cannot be written, as in many containers.
+    /// The file's name has the cluster's id, so the marker never blocks a cluster that starts over. Returns `None` if there
+    /// is no marker yet, and the state directory cannot be written, as in many containers.
     pub fn default_marker(state: &StateDir, config: &ClusterConfig, node: NodeId) -> Option<PathBuf> {
         let folder = state.path().join(RECORDS_FOLDER);
         let marker = folder.join(FirstStart::new(config, node, None).name()).with_extension("marker");

@@ -147,7 +147,8 @@ fn a_gateway_holds_only_the_part_of_a_large_deletion_that_its_callers_watch() {
         tokio::runtime::Runtime::new().unwrap().block_on(async {
             let mut client = KvClient::connect(format!("http://{}", lab.address(1))).await.unwrap();
             for number in 0..KEYS {
-                let (key, value) = (format!("k{number:03}").into(), vec![0; 1 << 20].into());
+                let key = format!("k{number:03}").into();
+                let value = vec![0; 1 << 20].into();
                 client.put(pb::PutRequest { key, value, ..Default::default() }).await.unwrap();
             }
             let caller = Client::connect(&[&gateway.address], Options::default()).await.unwrap();

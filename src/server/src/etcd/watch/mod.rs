@@ -166,11 +166,11 @@ async fn refuse(
 /// What a watch holds until it ends.
 struct WatchGuards {
     _keys: FollowedKeys,
-    /// Its share of the port's memory for watches.
+    /// The watch's share of the port's memory for watches.
     _share: Share,
-    /// Its share of a member's memory quota.
+    /// The watch's share of a member's memory quota.
     _held: Option<HeldMemory>,
-    /// Its entry in the count of open watches.
+    /// The watch's entry in the count of open watches.
     _count: Arc<()>,
 }
 
