@@ -9,15 +9,14 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use consensusctl_core::StateMachine;
-use consensusctl_engine::ExecutorWork;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::task::yield_now;
 
-use crate::messages::{CoreRequest, NodeCall, ToApply};
+use crate::messages::{CoreRequest, NodeCall};
 use crate::reply::{NodeError, NodeReply, Responder};
 use crate::runtime::CLIENT_THREADS;
 
-/// The maximum number of items in a batch. The limit bounds how long the receiver's other work waits for a batch.
+/// The maximum number of calls in a batch. The limit bounds how long the core's other work waits for a batch.
 const MAX_BATCH: usize = 256;
 
 /// How many bytes of replies a thread may make before the client threads must have had a turn.
@@ -28,49 +27,27 @@ const REPLY_BYTES_PER_TURN: usize = 16 << 20;
 /// Without a limit, a client thread that waits for the waiting thread would cause a deadlock.
 const MAX_TURN_WAIT: Duration = Duration::from_secs(5);
 
-/// Collects items, and passes them to another thread in batches. The queue is bounded only by the node's limit on
+/// Collects calls, and passes them to the core task in batches. The queue is bounded only by the node's limit on
 /// requests in progress.
 #[derive(Debug)]
-pub(crate) struct Batcher<R: Receiver> {
-    receiver: R,
-    waiting: UnboundedSender<R::Item>,
+pub(crate) struct Batcher<M: StateMachine> {
+    core: UnboundedSender<CoreRequest<M>>,
+    waiting: UnboundedSender<NodeCall<M>>,
 }
 
-/// The destination to which a `Batcher` delivers the items that it has collected.
-pub(crate) trait Receiver: Clone + Send + 'static {
-    type Item: Send;
-
-    fn take(&self, batch: Vec<Self::Item>) -> Result<(), NodeError>;
-}
-
-impl<M: StateMachine> Receiver for UnboundedSender<CoreRequest<M>> {
-    type Item = NodeCall<M>;
-
-    fn take(&self, batch: Vec<NodeCall<M>>) -> Result<(), NodeError> {
-        self.send(CoreRequest::Calls(batch)).map_err(|_| NodeError::Stopped)
-    }
-}
-
-impl<M: StateMachine> Receiver for mpsc::Sender<ToApply<M>> {
-    type Item = (ExecutorWork<M>, Responder<M::Reply>);
-
-    fn take(&self, batch: Vec<Self::Item>) -> Result<(), NodeError> {
-        self.send(ToApply::Reads(batch)).map_err(|_| NodeError::Stopped)
-    }
-}
-
-impl<R: Receiver> Batcher<R> {
-    /// Starts a task that runs until the batcher is dropped, or the receiver has stopped.
-    pub(crate) fn start(receiver: R) -> Self {
+impl<M: StateMachine> Batcher<M> {
+    /// Starts a task that runs until the batcher is dropped, or the core has stopped.
+    pub(crate) fn start(core: UnboundedSender<CoreRequest<M>>) -> Self {
         let (waiting, mut arrived) = unbounded_channel();
-        let batcher = Self { receiver: receiver.clone(), waiting };
+        let batcher = Self { core: core.clone(), waiting };
         CLIENT_THREADS.spawn(async move {
             while let Some(first) = arrived.recv().await {
                 if arrived.len() < MAX_BATCH {
                     yield_now().await;
                 }
                 let others = std::iter::from_fn(|| arrived.try_recv().ok());
-                if receiver.take(std::iter::once(first).chain(others).take(MAX_BATCH).collect()).is_err() {
+                let batch = std::iter::once(first).chain(others).take(MAX_BATCH).collect();
+                if core.send(CoreRequest::Calls(batch)).is_err() {
                     return;
                 }
             }
@@ -78,13 +55,13 @@ impl<R: Receiver> Batcher<R> {
         batcher
     }
 
-    /// Queues an item for the next batch. If `is_alone` is true, the node has no other request to batch the item with,
-    /// so the item is passed on immediately.
-    pub(crate) fn send(&self, item: R::Item, is_alone: bool) -> Result<(), NodeError> {
+    /// Queues a call for the next batch. If `is_alone` is true, the node has no other request to batch the call with,
+    /// so the call is passed on immediately.
+    pub(crate) fn send(&self, call: NodeCall<M>, is_alone: bool) -> Result<(), NodeError> {
         if is_alone {
-            return self.receiver.take(vec![item]);
+            return self.core.send(CoreRequest::Calls(vec![call])).map_err(|_| NodeError::Stopped);
         }
-        self.waiting.send(item).map_err(|_| NodeError::Stopped)
+        self.waiting.send(call).map_err(|_| NodeError::Stopped)
     }
 }
 
@@ -132,28 +109,41 @@ impl ReplyPace {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use consensusctl_core::ReadId;
+    use consensusctl_engine::ClientCall;
+    use consensusctl_kv::{Op, Store};
+    use tokio::sync::Semaphore;
+
     use super::*;
 
-    impl Receiver for mpsc::Sender<Vec<usize>> {
-        type Item = usize;
-
-        fn take(&self, batch: Vec<usize>) -> Result<(), NodeError> {
-            self.send(batch).map_err(|_| NodeError::Stopped)
-        }
-    }
-
     #[test]
-    fn all_items_arrive_in_order_and_in_limited_batches() {
-        let (receiver, arrived) = mpsc::channel::<Vec<usize>>();
-        let batcher = Batcher::start(receiver);
-        batcher.send(0, true).unwrap();
-        assert_eq!(arrived.try_recv(), Ok(vec![0]), "an item that is alone does not wait");
-        let items = 1..10 * MAX_BATCH;
-        let sent = items.clone();
-        CLIENT_THREADS.spawn(async move { sent.for_each(|item| batcher.send(item, false).unwrap()) });
-        let arrived: Vec<_> = arrived.iter().collect();
+    fn all_calls_arrive_in_order_and_in_limited_batches() {
+        let permits = Arc::new(Semaphore::new(10 * MAX_BATCH));
+        let call = move |number: usize| {
+            let (reply, _answer) = Responder::admit(&permits, &Arc::default()).unwrap();
+            ClientCall::Read(ReadId(number as u64), Op::OpenSession.into(), reply)
+        };
+        let numbers_of = |request| {
+            let CoreRequest::<Store>::Calls(calls) = request else { panic!("no calls") };
+            let number_of = |call| match call {
+                ClientCall::Read(id, ..) => id.0 as usize,
+                ClientCall::Propose(..) => panic!("no read"),
+            };
+            calls.into_iter().map(number_of).collect::<Vec<_>>()
+        };
+        let (core, mut arrived) = unbounded_channel();
+        let batcher = Batcher::start(core);
+        batcher.send(call(0), true).unwrap();
+        assert_eq!(numbers_of(arrived.try_recv().unwrap()), [0], "a call that is alone does not wait");
+        let numbers = 1..10 * MAX_BATCH;
+        let sent = numbers.clone();
+        CLIENT_THREADS
+            .spawn(async move { sent.for_each(|number| batcher.send(call(number), false).unwrap()) });
+        let arrived: Vec<_> = std::iter::from_fn(|| arrived.blocking_recv()).map(numbers_of).collect();
         assert!(arrived.iter().all(|batch| batch.len() <= MAX_BATCH));
-        assert_eq!(arrived.concat(), items.collect::<Vec<_>>());
+        assert_eq!(arrived.concat(), numbers.collect::<Vec<_>>());
     }
 
     #[test]

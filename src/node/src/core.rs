@@ -26,9 +26,10 @@ use tokio::time::{Instant, Sleep, sleep, sleep_until};
 use crate::batches::answer_all;
 use crate::failure::NodeFailure;
 use crate::messages::{
-    ControlRequest, CoreRequest, NodeCall, QuietProgress, ToApply, ToLog, ToSegments, ToSnapshotStore,
+    ControlRequest, CoreRequest, Look, NodeCall, QuietProgress, ToApply, ToLog, ToSegments, ToSnapshotStore,
 };
 use crate::reply::Responder;
+use crate::runtime::apply::StateAccess;
 use crate::runtime::clock::{Clock, unix_micros, wall_time};
 use crate::runtime::consistency::Consistency;
 use crate::runtime::counters::NodeCounters;
@@ -70,7 +71,7 @@ pub(crate) struct Inputs<P: Protocol, M: StateMachine> {
 pub(crate) struct Work<M: StateMachine> {
     pub(crate) log: std::sync::mpsc::Sender<ToLog>,
     pub(crate) segments: std::sync::mpsc::Sender<ToSegments>,
-    pub(crate) apply: std::sync::mpsc::Sender<ToApply<M>>,
+    pub(crate) state: StateAccess<M>,
     pub(crate) snapshot_store: std::sync::mpsc::Sender<ToSnapshotStore>,
 }
 
@@ -177,9 +178,9 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
             return self.quarantine.begin_for_divergence();
         }
         let snapshot = Index(self.sequencer.status().snapshot);
+        let round = Round { reports: self.links.results_of_peers(), snapshot };
         // If the apply thread has ended, it has logged why.
-        let _ =
-            self.work.apply.send(ToApply::Check(Round { reports: self.links.results_of_peers(), snapshot }));
+        let _ = self.work.state.apply.send(ToApply::Check(round));
     }
 
     /// Adjusts the links after a membership change, and ends the node if it is a former member.
@@ -287,7 +288,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
             }
         };
         // If the apply thread has ended, it has logged why.
-        let _ = self.work.apply.send(ToApply::Inspect(Box::new(weigh)));
+        let _ = self.work.state.apply.send(ToApply::Look(Look::Inspect(Box::new(weigh))));
     }
 
     /// Passes the requests of a batch to the core loop, except for the control requests, which are returned.
@@ -489,7 +490,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
     /// ended.
     fn dispatch_effects(&mut self) -> Result<(), Disconnected> {
         let origin = self.batch_loop.ids().origin();
-        let Work { log, segments, apply, snapshot_store } = &self.work;
+        let Work { log, segments, state, snapshot_store } = &self.work;
         let mut are_running = true;
         self.batch_loop.finish_batch(|output| match output {
             CoreOutput::Log(work) => are_running &= log.send(ToLog::Job(LogJob::Work(work))).is_ok(),
@@ -512,9 +513,9 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
                         }
                     }
                 }
-                are_running &= apply.send(ToApply::Work { work, replies }).is_ok();
+                are_running &= state.apply.send(ToApply::Work { work, replies }).is_ok();
             }
-            CoreOutput::Reads(reads) => are_running &= apply.send(ToApply::Reads(reads)).is_ok(),
+            CoreOutput::Reads(reads) => state.pass_on(reads),
             CoreOutput::Snapshot(work) => {
                 are_running &= snapshot_store.send(ToSnapshotStore::Work(work)).is_ok();
             }

@@ -1,8 +1,8 @@
 //! [`Handle`]: the interface of a running node for requests, status and fault injection.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -26,8 +26,9 @@ use tokio::sync::{Semaphore, mpsc as async_mpsc, oneshot, watch};
 
 use crate::batches::Batcher;
 use crate::config::{Member, NodeConfig, version};
-use crate::messages::{ApplyProgress, ControlRequest, CoreRequest, ToApply};
+use crate::messages::{ApplyProgress, ControlRequest, CoreRequest, Look, ToApply};
 use crate::reply::{NodeError, NodeReply, ReplyReceiver, RequestGuard, Responder};
+use crate::runtime::apply::StateAccess;
 use crate::runtime::clock::{Clock, wall_time};
 use crate::runtime::consistency::Consistency;
 use crate::runtime::counters::{NodeCounters, Timings, free_bytes, total_bytes};
@@ -60,8 +61,7 @@ struct SharedNode<M: StateMachine> {
     parts: Parts<M>,
     /// Limits the requests in progress, and thereby every queue that they pass through.
     permits: Arc<Semaphore>,
-    calls: Batcher<async_mpsc::UnboundedSender<CoreRequest<M>>>,
-    local_reads: Batcher<mpsc::Sender<ToApply<M>>>,
+    calls: Batcher<M>,
 }
 
 /// The channels, shared state and protocol properties of a running node, from which its `Handle` is built.
@@ -75,8 +75,7 @@ pub(crate) struct Parts<M: StateMachine> {
     pub(crate) ids: RequestIds,
     pub(crate) clock: Clock,
     pub(crate) requests: async_mpsc::UnboundedSender<CoreRequest<M>>,
-    pub(crate) apply: mpsc::Sender<ToApply<M>>,
-    pub(crate) progress: watch::Receiver<ApplyProgress>,
+    pub(crate) state: StateAccess<M>,
     pub(crate) counters: Arc<NodeCounters>,
     pub(crate) recorder: Recorder,
     pub(crate) links: LinkFaults,
@@ -92,8 +91,7 @@ impl<M: StateMachine> Handle<M> {
     pub(crate) fn new(config: NodeConfig, parts: Parts<M>) -> Self {
         let permits = Arc::new(Semaphore::new(MAX_REQUESTS));
         let calls = Batcher::start(parts.requests.clone());
-        let local_reads = Batcher::start(parts.apply.clone());
-        Self { shared: Arc::new(SharedNode { config, parts, permits, calls, local_reads }), held: None }
+        Self { shared: Arc::new(SharedNode { config, parts, permits, calls }), held: None }
     }
 
     /// This node's id among the members.
@@ -113,7 +111,7 @@ impl<M: StateMachine> Handle<M> {
 
     /// The members of the cluster, as of the last slot that this node has executed.
     pub fn configuration(&self) -> Arc<Configuration> {
-        Arc::clone(&self.shared.parts.progress.borrow().configuration)
+        Arc::clone(&self.shared.parts.state.progress.borrow().configuration)
     }
 
     /// The ids and addresses of the members.
@@ -220,10 +218,10 @@ impl<M: StateMachine> Handle<M> {
 
     /// Waits until this node has executed a slot, but no longer than a request may take.
     pub async fn wait_until_applied(&self, index: Index) -> Result<(), NodeError> {
-        if self.shared.parts.progress.borrow().applied >= index {
+        if self.shared.parts.state.progress.borrow().applied >= index {
             return Ok(());
         }
-        let mut status = self.shared.parts.progress.clone();
+        let mut status = self.shared.parts.state.progress.clone();
         let applied = async { status.wait_for(|status| status.applied >= index).await.map(drop) };
         // In a box, because space for it would make every serializable read larger.
         let applied = Box::pin(tokio::time::timeout(self.request_timeout(), applied)).await;
@@ -249,13 +247,13 @@ impl<M: StateMachine> Handle<M> {
     pub async fn read_serializable(&self, read: M::Query) -> Result<NodeReply<M::Reply>, NodeError> {
         let (reply, answer) = self.admit()?;
         let work = ExecutorWork::Read { id: self.shared.parts.ids.next_read(), read, at: Index::ZERO };
-        self.shared.local_reads.send((work, reply), self.pending() == 1)?;
+        self.shared.parts.state.look(Look::Reads(vec![(work, reply)]))?;
         answer.await.unwrap_or(Err(NodeError::Stopped))
     }
 
     /// Calls `look` with this replica's current state, which may be stale, and returns the result.
     ///
-    /// `look` runs on the apply thread between two commands, so it must be quick. It is queued immediately, even if the
+    /// No command is executed while `look` runs, so it must be quick. It runs at once or is queued at once, even if the
     /// returned future is never awaited.
     pub fn inspect<T, F>(&self, look: F) -> impl Future<Output = Result<T, NodeError>> + Send + use<M, T, F>
     where
@@ -263,9 +261,9 @@ impl<M: StateMachine> Handle<M> {
         F: FnOnce(&State<M>) -> T + Send + 'static,
     {
         let (reply, result) = oneshot::channel();
-        let inspect = ToApply::Inspect(Box::new(move |state| drop(reply.send(look(state)))));
+        let inspect = Look::Inspect(Box::new(move |state| drop(reply.send(look(state)))));
         // If the apply thread has ended, `reply` is dropped.
-        let _ = self.shared.parts.apply.send(inspect);
+        let _ = self.shared.parts.state.look(inspect);
         async { result.await.map_err(|_| NodeError::Stopped) }
     }
 
@@ -281,7 +279,7 @@ impl<M: StateMachine> Handle<M> {
                 let _ = reply.send(look(state));
             }
         };
-        self.shared.parts.apply.send(ToApply::Scan(Box::new(scan))).map_err(|_| NodeError::Stopped)?;
+        self.shared.parts.state.look(Look::Scan(Box::new(scan)))?;
         result.await.map_err(|_| NodeError::Stopped)
     }
 
@@ -314,7 +312,7 @@ impl<M: StateMachine> Handle<M> {
         let mut status = self.ask(ControlRequest::Status).await?;
         let digest = if digest { self.digest().await? } else { None };
         let SharedNode { config, parts, .. } = &*self.shared;
-        let ApplyProgress { applied, configuration } = parts.progress.borrow().clone();
+        let ApplyProgress { applied, configuration } = parts.state.progress.borrow().clone();
         status.replica.applied = digest.map_or(applied, |(at, _)| at).0;
         let why = &mut status.replica.why;
         let awaited = parts.handshake.with(|handshake, _| handshake.founding().awaited());
@@ -374,6 +372,7 @@ impl<M: StateMachine> Handle<M> {
             timeout_ms: parts.leader_timeout.as_millis() as u64,
             links,
             disk: DiskReport { free_bytes, lacks_space, ..disk },
+            long_command: parts.counters.long_command(parts.clock.now()),
             recent_leader_changes: parts.counters.recent_leader_changes(parts.clock.now()),
         })
     }
@@ -406,7 +405,7 @@ impl<M: StateMachine> Handle<M> {
     /// The digest of the state, and its index; `None` if a long command keeps the apply thread busy.
     async fn digest(&self) -> Result<Option<(Index, Digest)>, NodeError> {
         let (reply, digest) = oneshot::channel();
-        self.shared.parts.apply.send(ToApply::Digest(reply)).map_err(|_| NodeError::Stopped)?;
+        self.shared.parts.state.apply.send(ToApply::Digest(reply)).map_err(|_| NodeError::Stopped)?;
         tokio::time::timeout(DIGEST_TIMEOUT, digest).await.ok().transpose().map_err(|_| NodeError::Stopped)
     }
 

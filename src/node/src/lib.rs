@@ -47,7 +47,8 @@
 //!   the effects. No timer collects batches: whatever is waiting forms the next one. The task never blocks and holds no
 //!   lock.
 //! * The **log thread** writes and syncs. One sync covers everything that was waiting.
-//! * The **apply thread** executes commands, replies to this node's clients, and serves quick reads.
+//! * The **apply thread** executes commands, and replies to this node's clients. It also serves the reads that have
+//!   had to wait for it. Other quick reads are served by the threads that serve clients.
 //! * The **query thread** serves reads that may take a long time, each on a clone of the state machine, while the apply
 //!   thread continues. A read whose caller has given up is not started.
 //! * The **segment thread** prepares the segments of the log, and reads records back for peers that are behind.
@@ -62,7 +63,7 @@
 //! After many megabytes of replies, the apply thread and the query thread wait until the threads that serve clients have
 //! had a turn. So large replies do not pile up in front of busy calls.
 //!
-//! An [`Observer`](consensusctl_core::machine::Observer) follows the state machine on the apply thread. In the
+//! An [`Observer`](consensusctl_core::machine::Observer) follows the state machine. In the
 //! background, a thread writes the rollback markers, and a task announces the node's address if it has changed.
 //!
 //! [`Node`] owns all of this, and can pause it, stop it, or kill it as SIGKILL would. Callers use a [`Handle`].

@@ -103,18 +103,26 @@ impl ApplyProgress {
     }
 }
 
+/// Work that only reads the replicated state.
+pub(crate) enum Look<M: StateMachine> {
+    /// Reads to serve. For a linearizable read, the protocol has already determined the log index to wait for.
+    Reads(Vec<(ExecutorWork<M>, Responder<M::Reply>)>),
+    /// Runs a quick reader on the state.
+    Inspect(StateReader<M>),
+    /// Runs a reader on a clone of the state, on the query thread.
+    Scan(StateReader<M>),
+}
+
 /// Messages to the apply thread.
 pub(crate) enum ToApply<M: StateMachine> {
     /// Work for the state machine, such as committed commands, with the channels for the replies to clients.
-    Work { work: ExecutorWork<M>, replies: Vec<(Ticket, Responder<M::Reply>)> },
-    /// Reads to serve. For a linearizable read, the protocol has already determined the log index to wait for.
-    Reads(Vec<(ExecutorWork<M>, Responder<M::Reply>)>),
+    Work {
+        work: ExecutorWork<M>,
+        replies: Vec<(Ticket, Responder<M::Reply>)>,
+    },
+    Look(Look<M>),
     /// Asks for the digest of the state, and its index.
     Digest(oneshot::Sender<(Index, Digest)>),
-    /// Runs a read-only callback on the replicated state, on the apply thread.
-    Inspect(StateReader<M>),
-    /// Runs the given reader on a clone of the state, on the query thread.
-    Scan(StateReader<M>),
     /// Begins a round of the consistency check.
     Check(Round),
     /// Ends the apply thread.

@@ -27,7 +27,7 @@ use crate::config::{NodeConfig, new_data_id};
 use crate::core::{Core, Inputs, Work};
 use crate::failure::NodeFailure;
 use crate::handle::{Handle, Parts};
-use crate::messages::{ApplyProgress, QuietProgress, ToApply, ToLog, ToSegments, ToSnapshotStore};
+use crate::messages::{QuietProgress, ToApply, ToLog, ToSegments, ToSnapshotStore};
 use crate::runtime::clock::{Clock, unix_micros, wall_time};
 use crate::runtime::consistency::Consistency;
 use crate::runtime::counters::NodeCounters;
@@ -179,7 +179,6 @@ impl<M: StateMachine> Node<M> {
         let (failed, failure) = watch::channel(None);
         observer.on_recovered(Index(sequencer.status().last));
         observer.on_idle(executor.state());
-        let (publish_progress, progress) = watch::channel(ApplyProgress::of(&executor));
         let data_dir = Arc::new(data_dir);
         let stages = Stages {
             logger,
@@ -190,7 +189,7 @@ impl<M: StateMachine> Node<M> {
             consistency,
             data_dir: data_dir.clone(),
         };
-        let (mut threads, work) = start_threads(config.id, &context, stages, publish_progress, &failed)?;
+        let (mut threads, work) = start_threads(config.id, &context, stages, &failed)?;
         let lost = commits.lost;
         let commits = SharedCommits::new(commits);
         let shared = commits.clone();
@@ -257,8 +256,7 @@ impl<M: StateMachine> Node<M> {
             ids,
             clock,
             requests,
-            apply: work.apply.clone(),
-            progress,
+            state: work.state.clone(),
             counters,
             recorder,
             links: faults,
@@ -385,7 +383,7 @@ impl<M: StateMachine> Node<M> {
         let _ = self.stop_scrubbing.send(());
         let _ = self.work.log.send(ToLog::Stop);
         let _ = self.work.segments.send(ToSegments::Stop);
-        let _ = self.work.apply.send(ToApply::Stop);
+        let _ = self.work.state.apply.send(ToApply::Stop);
         let _ = self.work.snapshot_store.send(ToSnapshotStore::Stop);
     }
 }

@@ -83,6 +83,21 @@ async fn the_attack_of_a_running_node_can_be_changed() {
     node.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_look_at_the_state_waits_only_while_the_state_is_in_use() {
+    let data = tempfile::tempdir().unwrap();
+    let node = Node::<consensusctl_kv::Store>::start::<SingleNode>(config(&data, None)).unwrap();
+    let handle = node.handle();
+    let this_thread = Some(std::thread::current().id());
+    // The apply thread is busy now and then.
+    while handle.inspect(|_| std::thread::current().id()).await.ok() != this_thread {}
+    let inner = handle.clone();
+    let queued = handle.inspect(move |_| inner.inspect(|_| std::thread::current().name().map(str::to_owned)));
+    assert_eq!(queued.await.unwrap().await.unwrap().as_deref(), Some("apply-1"));
+    node.stop().await;
+    assert_eq!(handle.inspect(|_| ()).await, Err(NodeError::Stopped));
+}
+
 /// Waiting requests keep their permits even if their callers give up.
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_that_were_given_up_count_until_the_node_is_done_with_them() {

@@ -52,6 +52,26 @@ pub struct Measurements {
     pub disk: DiskReport,
     /// How many new leaders the node has seen within [`Recent::WINDOW`](crate::Recent::WINDOW). Planned turns do not count.
     pub recent_leader_changes: u64,
+    /// The latest long command of a client with a key, within the last minute.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub long_command: Option<LongCommand>,
+}
+
+/// A command that has kept the state machine from executing others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LongCommand {
+    /// The client that has sent the command.
+    pub origin: NodeId,
+    /// How long the execution took.
+    pub took_ms: u64,
+}
+
+impl LongCommand {
+    fn problem(self) -> Problem {
+        let Self { origin, took_ms } = self;
+        let text = format!("a command of client {origin} has held up all others for {took_ms} ms");
+        Problem { kind: ProblemKind::SlowRequests, text }
+    }
 }
 
 /// Why a link counts as slow.
@@ -405,6 +425,7 @@ impl NodeStatus {
             days.map(|days| format!("its certificate expires within {days}")),
         );
         report(ProblemKind::UnusableFiles, self.unusable_files.clone());
+        problems.extend(self.measurements.long_command.map(LongCommand::problem));
         problems.extend(self.outdated_settings());
         problems.extend(self.outdated_address());
         problems.extend(self.storage_problems());

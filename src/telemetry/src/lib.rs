@@ -50,8 +50,8 @@ pub use event::{
 };
 pub use export::{jsonl, mermaid, perfetto, read_jsonl};
 pub use health::{
-    ActivityReport, Advertised, AlarmReport, DiskReport, Latency, LinkReport, Measurements, Problem,
-    ProblemKind, SILENCE_TIMEOUT, Slowness, StorageFault, StorageFaultKind,
+    ActivityReport, Advertised, AlarmReport, DiskReport, Latency, LinkReport, LongCommand, Measurements,
+    Problem, ProblemKind, SILENCE_TIMEOUT, Slowness, StorageFault, StorageFaultKind,
 };
 pub use histogram::Histogram;
 pub use limits::{Limit, LimitRow, Usage};

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use consensusctl_core::{Keys, Time};
-use consensusctl_telemetry::{DiskReport, Histogram, Latency, LinkCounters, Recent, Totals};
+use consensusctl_core::{Keys, NodeId, Time};
+use consensusctl_telemetry::{DiskReport, Histogram, Latency, LinkCounters, LongCommand, Recent, Totals};
 use consensusctl_wal as wal;
 
 /// The counters of a node, shared by the node's tasks and threads. Each counter has only one writer.
@@ -27,6 +27,8 @@ pub(crate) struct NodeCounters {
     leader_changes: AtomicU64,
     /// The times of the recent changes of the leader.
     leader_change_times: Mutex<Vec<Time>>,
+    /// The latest long command of a client with a key, and when it ended.
+    long_command: Mutex<Option<(LongCommand, Time)>>,
     pub(crate) timings: Timings,
     pub(crate) fsync_max_us: AtomicU64,
     pub(crate) fsync_last_us: AtomicU64,
@@ -97,6 +99,16 @@ impl NodeCounters {
         let mut times = self.leader_change_times.lock().unwrap_or_else(PoisonError::into_inner);
         times.retain(|time| now.since(*time) < Recent::WINDOW);
         times
+    }
+
+    pub(super) fn command_took_long(&self, now: Time, origin: NodeId, took: Duration) {
+        let command = LongCommand { origin, took_ms: took.as_millis() as u64 };
+        *self.long_command.lock().unwrap_or_else(PoisonError::into_inner) = Some((command, now));
+    }
+
+    pub(crate) fn long_command(&self, now: Time) -> Option<LongCommand> {
+        let (command, ended) = (*self.long_command.lock().unwrap_or_else(PoisonError::into_inner))?;
+        (now.since(ended) < Duration::from_mins(1)).then_some(command)
     }
 
     pub(crate) fn sync_begins(&self, now: Time) {

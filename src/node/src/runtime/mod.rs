@@ -1,8 +1,10 @@
 //! The threads of a node, its clock, counters and quarantine, and the runtime that serves clients.
 
+pub(crate) mod apply;
 pub(crate) mod clock;
 pub(crate) mod consistency;
 pub(crate) mod counters;
+mod long_commands;
 pub(crate) mod quarantine;
 pub(crate) mod spawn;
 pub(crate) mod threads;

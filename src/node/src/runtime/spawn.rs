@@ -11,8 +11,9 @@ use consensusctl_wal::DataDir;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
+use super::apply::{ApplyChannels, ApplyStage, run_queries};
 use super::consistency::run_checker;
-use super::threads::{self, ApplyChannels, ThreadContext};
+use super::threads::{self, ThreadContext};
 use crate::core::Work;
 use crate::failure::NodeFailure;
 use crate::messages::ApplyProgress;
@@ -33,17 +34,24 @@ pub(crate) fn start_threads<P: Protocol, M: StateMachine>(
     id: NodeId,
     context: &Arc<ThreadContext<P>>,
     stages: Stages<M>,
-    progress: watch::Sender<ApplyProgress>,
     failed: &watch::Sender<Option<NodeFailure>>,
 ) -> std::io::Result<(Vec<JoinHandle<()>>, Work<M>)> {
-    let Stages { logger, log_loop, executor, mut observer, snapshot_store, consistency, data_dir } = stages;
+    let Stages { logger, log_loop, executor, observer, snapshot_store, consistency, data_dir } = stages;
     let (to_checker, for_checker) = mpsc::channel();
     let (to_log, for_log) = mpsc::channel();
     let (to_apply, for_apply) = mpsc::channel();
     let (to_queries, for_queries) = mpsc::channel();
     let (to_snapshots, for_snapshots) = mpsc::channel();
     let (to_segments, for_segments) = mpsc::channel();
-    let work = Work { log: to_log, segments: to_segments, apply: to_apply, snapshot_store: to_snapshots };
+    let channels = ApplyChannels {
+        apply: to_apply,
+        queries: to_queries,
+        checker: to_checker,
+        snapshot_store: to_snapshots.clone(),
+        progress: watch::Sender::new(ApplyProgress::of(&executor)),
+    };
+    let (apply_stage, state) = ApplyStage::share(context.clone(), executor, observer, channels);
+    let work = Work { log: to_log, segments: to_segments, state, snapshot_store: to_snapshots };
     let segment_thread = spawn(format!("segments-{id}"), failed.clone(), {
         let context = context.clone();
         let log = work.log.clone();
@@ -76,22 +84,15 @@ pub(crate) fn start_threads<P: Protocol, M: StateMachine>(
     })?;
     let apply_thread = spawn(format!("apply-{id}"), failed.clone(), {
         let context = context.clone();
-        let channels = ApplyChannels {
-            apply: work.apply.clone(),
-            queries: to_queries,
-            checker: to_checker,
-            snapshot_store: work.snapshot_store.clone(),
-            progress,
-        };
         move || {
-            threads::run_apply(&context, executor, &mut *observer, &for_apply, &channels)
+            ApplyStage::run(&apply_stage, &context, &for_apply)
                 .map_err(|error| NodeFailure::Broken(error.to_string()))
         }
     })?;
     let query_thread = spawn(format!("queries-{id}"), failed.clone(), {
         let context = context.clone();
         move || {
-            threads::run_queries(&context, &for_queries);
+            run_queries(&context, &for_queries);
             Ok(())
         }
     })?;
@@ -99,7 +100,7 @@ pub(crate) fn start_threads<P: Protocol, M: StateMachine>(
         let context = context.clone();
         let work = work.clone();
         move || {
-            threads::run_snapshots(&context, snapshot_store, &for_snapshots, &work.apply)
+            threads::run_snapshots(&context, snapshot_store, &for_snapshots, &work.state.apply)
                 .or_else(|error| context.on_storage_error(&error))
         }
     })?;

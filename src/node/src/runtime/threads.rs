@@ -1,4 +1,4 @@
-//! The threads for work that blocks or takes a long time: the log, segment, apply, query and snapshot threads.
+//! The threads for work that blocks or takes a long time: the log, segment and snapshot threads.
 //!
 //! Each thread drives one loop of the engine, which makes the decisions, and has one queue. The queues are unbounded
 //! channels, but their content is limited at its source: requests by the handle's permits, records and slots by the
@@ -10,31 +10,24 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvError, RecvTimeoutError, Sender};
 use std::time::Duration;
 
-use consensusctl_core::machine::Observer;
 use consensusctl_core::text::counted;
-use consensusctl_core::{Committed, Input, Pressure, Protocol, SnapshotMeta, StateMachine, Time};
+use consensusctl_core::{Input, Pressure, Protocol, SnapshotMeta, StateMachine, Time};
 use consensusctl_engine::{
-    ApplyLoop, ApplyOutput, Event, Executed, Executor, ExecutorWork, LogJob, LogLoop, Logger, RecordReader,
-    Round, SampleRequest, SegmentJob, SegmentLoop, SnapshotLoop, SnapshotOutput, SnapshotResult,
-    SnapshotStore, UndecodableSlot,
+    Event, LogJob, LogLoop, Logger, RecordReader, SegmentJob, SegmentLoop, SnapshotLoop, SnapshotOutput,
+    SnapshotResult, SnapshotStore,
 };
 use consensusctl_net::log_throttle::RepeatedWarning;
 use consensusctl_net::transport::Gate;
 use consensusctl_telemetry::{RawEvent, Recorder};
 use consensusctl_wal::WalError;
 use tokio::sync::mpsc::UnboundedSender;
-use tokio::sync::watch;
 
 use super::clock::Clock;
 use super::consistency::Consistency;
 use super::counters::{NodeCounters, free_bytes};
 use super::quarantine::Quarantine;
-use crate::batches::{ReplyPace, answer_all};
 use crate::failure::NodeFailure;
-use crate::messages::{
-    ApplyProgress, QuietProgress, ToApply, ToChecker, ToLog, ToQueries, ToSegments, ToSnapshotStore,
-};
-use crate::reply::{NodeReply, Responder};
+use crate::messages::{QuietProgress, ToApply, ToLog, ToSegments, ToSnapshotStore};
 
 /// The time between two samples of the disk.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
@@ -60,7 +53,7 @@ pub(crate) struct ThreadContext<P: Protocol> {
 
 impl<P: Protocol> ThreadContext<P> {
     /// Waits while the node is paused. Returns `false` if it was killed.
-    fn may_continue(&self) -> bool {
+    pub(super) fn may_continue(&self) -> bool {
         if self.gate.is_paused() {
             self.runtime.block_on(self.gate.wait_until_open());
         }
@@ -80,7 +73,7 @@ impl<P: Protocol> ThreadContext<P> {
     }
 
     /// Sends a report to the core. If the core has ended, the report is dropped.
-    fn report(&self, report: impl Into<Event<P::Message>>) {
+    pub(super) fn report(&self, report: impl Into<Event<P::Message>>) {
         let _ = self.reports.send(report.into());
     }
 }
@@ -209,189 +202,6 @@ fn report_from_log<P: Protocol>(context: &ThreadContext<P>, report: Input<P::Mes
         _ => {}
     }
     context.report(report);
-}
-
-/// The channels on which the apply thread passes work to the node's worker threads and publishes its progress.
-pub(crate) struct ApplyChannels<M: StateMachine> {
-    /// The apply thread's own queue, for work that is done in steps.
-    pub(crate) apply: Sender<ToApply<M>>,
-    pub(crate) queries: Sender<ToQueries<M>>,
-    pub(crate) checker: Sender<ToChecker<M>>,
-    pub(crate) snapshot_store: Sender<ToSnapshotStore>,
-    pub(crate) progress: watch::Sender<ApplyProgress>,
-}
-
-impl<M: StateMachine> ApplyChannels<M> {
-    /// Puts work behind everything that is waiting for the apply thread.
-    fn requeue(&self, work: ToApply<M>) {
-        assert!(self.apply.send(work).is_ok(), "the apply thread holds the receiver");
-    }
-}
-
-/// Executes commands and reads, and sends the replies. Returns when the node stops, or has to stop.
-pub(crate) fn run_apply<P: Protocol, M: StateMachine>(
-    context: &ThreadContext<P>,
-    mut executor: Executor<M>,
-    observer: &mut dyn Observer<M>,
-    work: &Receiver<ToApply<M>>,
-    channels: &ApplyChannels<M>,
-) -> Result<(), UndecodableSlot> {
-    let mut apply_loop = ApplyLoop::<P, Responder<M::Reply>>::default();
-    let mut done = Executed::default();
-    let mut pace = ReplyPace::default();
-    // Recovery may have left background work.
-    let resume = ToApply::Work { work: ExecutorWork::Continue, replies: Vec::new() };
-    for item in std::iter::once(resume).chain(work) {
-        if !context.may_continue() {
-            return Ok(());
-        }
-        match item {
-            ToApply::Work { work: ExecutorWork::Commit(slots), replies } => {
-                apply_loop.accept_commands(replies);
-                count_commands(context, &slots);
-                let began = context.clock.now();
-                for slot in slots {
-                    if done.is_full() {
-                        finish_round(
-                            context,
-                            &mut apply_loop,
-                            &executor,
-                            observer,
-                            &mut done,
-                            channels,
-                            &mut pace,
-                        );
-                    }
-                    apply_loop.execute(
-                        ExecutorWork::Commit(vec![slot]),
-                        &mut executor,
-                        observer,
-                        &mut done,
-                    )?;
-                }
-                context.counters.timings.apply.add(context.clock.now().since(began));
-            }
-            ToApply::Work { work, replies } => {
-                apply_loop.accept_commands(replies);
-                apply_loop.execute(work, &mut executor, observer, &mut done)?;
-            }
-            ToApply::Reads(reads) => {
-                for (read, reply) in reads {
-                    if let Some(read) = apply_loop.accept_read(read, reply) {
-                        apply_loop.execute(read, &mut executor, observer, &mut done)?;
-                    }
-                }
-            }
-            // The caller gave up before the request was started.
-            ToApply::Digest(reply) if reply.is_closed() => continue,
-            // A status must not hold up commands until all background work is done. It waits for its next turn.
-            ToApply::Digest(_) if executor.state().has_background_work() => channels.requeue(item),
-            ToApply::Digest(reply) => {
-                // The caller may have stopped waiting.
-                let _ = reply.send((executor.state().applied, executor.digest()));
-            }
-            ToApply::Inspect(inspect) => {
-                observer.on_idle(executor.state());
-                inspect(executor.state());
-                continue;
-            }
-            ToApply::Scan(scan) => {
-                // If the query thread has ended, it has logged why.
-                let _ = channels.queries.send(ToQueries::Scan(scan, executor.state().clone()));
-            }
-            // If the checker's thread has ended, the node is stopping or in quarantine.
-            ToApply::Check(round) => {
-                let results = executor.take_results(context.consistency.take_request());
-                let _ = channels.checker.send(ToChecker::Round(round, results));
-                continue;
-            }
-            ToApply::Stop => {
-                let results = executor.take_results(SampleRequest::LAST);
-                let _ = channels.checker.send(ToChecker::Round(Round::default(), results));
-                return Ok(());
-            }
-        }
-        finish_round(context, &mut apply_loop, &executor, observer, &mut done, channels, &mut pace);
-    }
-    Ok(())
-}
-
-/// Delivers the results that the apply thread has collected in `done`.
-fn finish_round<P: Protocol, M: StateMachine>(
-    context: &ThreadContext<P>,
-    apply_loop: &mut ApplyLoop<P, Responder<M::Reply>>,
-    executor: &Executor<M>,
-    observer: &mut dyn Observer<M>,
-    done: &mut Executed<M>,
-    channels: &ApplyChannels<M>,
-    pace: &mut ReplyPace,
-) {
-    let reply_bytes = done.reply_bytes;
-    if let Some(index) = done.applied {
-        context.recorder.record(|| RawEvent::Executed(index));
-    }
-    apply_loop.finish_round(executor, observer, done, |output| deliver(context, executor, channels, output));
-    pace.after_sending(reply_bytes);
-}
-
-/// Serves reads that may take a long time, each from its own copy of the state, while the apply thread continues.
-pub(crate) fn run_queries<P: Protocol, M: StateMachine>(
-    context: &ThreadContext<P>,
-    work: &Receiver<ToQueries<M>>,
-) {
-    let mut pace = ReplyPace::default();
-    while let Ok(item) = work.recv() {
-        if !context.may_continue() {
-            return;
-        }
-        match item {
-            ToQueries::Read(query, reply) => {
-                let mut reply_bytes = 0;
-                reply.send_with(|| {
-                    let reply = query.answer();
-                    reply_bytes = M::reply_size_hint(&reply);
-                    NodeReply { reply, epoch: context.epoch.load(Ordering::Relaxed) }
-                });
-                pace.after_sending(reply_bytes);
-            }
-            ToQueries::Scan(scan, state) => scan(&state),
-        }
-    }
-}
-
-fn count_commands<P: Protocol>(context: &ThreadContext<P>, slots: &[Committed]) {
-    let commands: usize = slots.iter().map(|slot| slot.proposals.len()).sum();
-    context.counters.applied_commands.fetch_add(commands as u64, Ordering::Relaxed);
-}
-
-/// Delivers an output of the apply loop. If the receiving thread has ended, that thread has logged why.
-fn deliver<P: Protocol, M: StateMachine>(
-    context: &ThreadContext<P>,
-    executor: &Executor<M>,
-    channels: &ApplyChannels<M>,
-    output: ApplyOutput<P, M, Responder<M::Reply>>,
-) {
-    match output {
-        ApplyOutput::Continue => {
-            channels.requeue(ToApply::Work { work: ExecutorWork::Continue, replies: Vec::new() });
-        }
-        ApplyOutput::Publish => {
-            channels.progress.send_replace(ApplyProgress::of(executor));
-        }
-        ApplyOutput::Query(query, reply) => {
-            let _ = channels.queries.send(ToQueries::Read(query, reply));
-        }
-        ApplyOutput::QuietProgress(index) => context.applied.set(index),
-        ApplyOutput::Answers(answers) => answer_all(answers, context.epoch.load(Ordering::Relaxed)),
-        ApplyOutput::Reject(reply, rejection) => reply.send(Err(rejection.into())),
-        ApplyOutput::Snapshot(work) => {
-            let _ = channels.snapshot_store.send(ToSnapshotStore::Work(work));
-        }
-        ApplyOutput::Sample(state) => {
-            let _ = channels.checker.send(ToChecker::Sample(*state));
-        }
-        ApplyOutput::Report(report) => context.report(report),
-    }
 }
 
 /// Writes and reads snapshots. Returns when the other threads have ended, with the error if the disk failed.
