@@ -31,8 +31,9 @@ use tonic::service::Routes;
 use crate::admin::checks::{NoReplica, NodeChecks};
 use crate::admin::control::Control;
 use crate::admin::reflection::with_reflection;
+use crate::admission::Admission;
 use crate::admission::members::MemberAccounts;
-use crate::admission::queues::{MAX_EXECUTING, MAX_EXECUTING_BFT, Queues};
+use crate::admission::work::{MAX_CALLS, MAX_CALLS_BFT, Work};
 use crate::etcd::auth::AuthService;
 use crate::etcd::election::ElectionService;
 use crate::etcd::kv::KvService;
@@ -130,11 +131,12 @@ pub fn serve(
     };
     let ports = listeners.into_iter().map(port).collect();
 
-    let queues = Arc::new(Queues::new(if is_bft { MAX_EXECUTING_BFT } else { MAX_EXECUTING }));
-    handle.report_usage_of(&queues);
-    let upstream = Arc::new(NodeUpstream::start(handle.clone(), Arc::clone(&queues)));
+    let admission =
+        Arc::new(Admission::new(Work::new(if is_bft { MAX_CALLS_BFT } else { MAX_CALLS }, false)));
+    handle.report_usage_of(&admission);
+    let upstream = Arc::new(NodeUpstream::start(handle.clone(), admission.work.clone()));
     let service =
-        SharedService::start(upstream, queues, handle.api_settings(), Arc::clone(handle.activity()));
+        SharedService::start(upstream, admission, handle.api_settings(), Arc::clone(handle.activity()));
     let replica = Arc::new(NodeChecks::new(handle.clone(), Arc::clone(&service)));
     let mut tasks = JoinSet::from_iter([report_lost_writes(handle.clone())]);
     if handle.etcd_mode().is_none() {
@@ -163,13 +165,9 @@ pub async fn serve_gateway(
 ) {
     let _following = JoinSet::from_iter([follow_members(config.watcher.clone(), config.cluster_id)]);
     let settings = config.settings;
-    let mut queues = Queues::new(MAX_EXECUTING);
-    if config.orders_reads() {
-        queues.limit_ordered_reads();
-    }
-    let queues = Arc::new(queues);
-    let upstream = Arc::new(GatewayUpstream::start(config, Arc::clone(&queues)));
-    let service = SharedService::start(upstream, queues, settings, Arc::default());
+    let admission = Arc::new(Admission::new(Work::new(MAX_CALLS, config.orders_reads())));
+    let upstream = Arc::new(GatewayUpstream::start(config, Arc::clone(&admission)));
+    let service = SharedService::start(upstream, admission, settings, Arc::default());
     let _monitoring = service.availability.stop_on_drop();
     let stop = watch::Sender::new(false);
     let routes = with_clients(Routes::default(), &service, &stop);

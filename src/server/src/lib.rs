@@ -41,17 +41,17 @@
 //! | [`etcd_snapshot`] | etcd's format of snapshots |
 //! | [`registry`] | the protocols that a program offers |
 //! | `node` | a running [`Node`] of the store, with its background tasks |
-//! | `admission` | all queues of calls, and the limits on connections, memory and streams |
+//! | `admission` | the sharing of work, memory, and slots for connections and streams |
 //! | `api`, `observe` | errors, settings, and the facts about a call; logs and counters |
 //!
 //! # The path of a put
 //!
 //! 1. `listener/mod.rs` accepts the connection and does the TLS handshake.
 //! 2. `listener/router.rs` checks the port's policy for clients. A small put then takes `listener/fast_path.rs`; others
-//!    go through `listener/middleware.rs` and the gRPC library. Both paths reach `KvCall::execute` in `etcd/kv.rs`.
+//!    go through `listener/middleware.rs` and the gRPC library. Both paths reach `UnaryCall::execute` in `etcd/kv.rs`.
 //! 3. `service/calls.rs` applies the size limit and the deadline, and calls `execute` in `service/requests.rs`.
 //! 4. There the put is **authenticated**: `Authenticator::identify` in `service/authenticator.rs` turns the caller's
-//!    token or certificate into a credential. The put is then validated, and waits in `admission/queues.rs`.
+//!    token or certificate into a credential. The put is then validated, and waits in `admission/work.rs`.
 //! 5. `upstream/node/mod.rs` proposes the put with that credential. [`consensusctl_node`] has it ordered and logged.
 //! 6. Each replica **authorizes** it when it applies it: `Store::authenticate_and_authorize` in `src/kv/src/store.rs` verifies the
 //!    credential again, and calls `authorize` in `src/kv/src/auth/authorize.rs`. The reply returns the same way.

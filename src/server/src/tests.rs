@@ -1,12 +1,8 @@
 //! Admission control in front of a real node. `tests/cluster/port` tests what callers see.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use consensusctl_kv::{
-    Command, DeleteRangeRequest, LeaseOp, Op, PutRequest, RangeRequest, TxnOp, TxnRequest, UNCOUNTED,
-    expensive_work,
-};
+use consensusctl_kv::{Command, Op, PutRequest};
 use consensusctl_node::NodeConfig;
 use consensusctl_raft::Raft;
 use futures_util::FutureExt as _;
@@ -15,7 +11,8 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use crate::StoreLimits;
-use crate::admission::queues::{AnsweredBy, Queues};
+use crate::admission::Admission;
+use crate::admission::work::{Lane, Work};
 use crate::api::flow::Flow;
 use crate::node::Node;
 use crate::upstream::node::NodeUpstream;
@@ -38,7 +35,7 @@ async fn start() -> (Node, TempDir) {
 /// Password hashing (Argon2) cannot be cancelled, so an abandoned login uses its memory until the hashing ends.
 #[tokio::test]
 async fn an_abandoned_login_counts_until_its_work_has_ended() {
-    let logins = Queues::new(1).logins;
+    let logins = Admission::new(Work::new(1, false)).logins;
     let abandoned = [(); 2].map(|()| {
         let (end, ended) = oneshot::channel::<()>();
         assert!(logins.run(None, ended, |_| false).now_or_never().is_none());
@@ -53,10 +50,10 @@ async fn an_abandoned_login_counts_until_its_work_has_ended() {
 #[tokio::test]
 async fn a_cancelled_call_keeps_its_permit_until_its_request_ends() {
     let (node, _data) = start().await;
-    let queues = Arc::new(Queues::new(1));
+    let work = Work::new(1, false);
     let flow = Flow::default();
-    let admit = || queues.admit(&flow, None, 0, AnsweredBy::Cluster);
-    let upstream = NodeUpstream::start(node.handle.clone(), Arc::clone(&queues));
+    let admit = || work.admit(Lane::Requests, &flow, 0, 0);
+    let upstream = NodeUpstream::start(node.handle.clone(), work.clone());
     node.replica.pause();
     let command =
         Command { session: None, op: Op::Put(PutRequest { key: "a".into(), ..PutRequest::default() }) };
@@ -65,40 +62,4 @@ async fn a_cancelled_call_keeps_its_permit_until_its_request_ends() {
     assert!(admit().now_or_never().is_none());
     node.replica.resume();
     timeout(TIMEOUT, admit()).await.unwrap();
-}
-
-#[tokio::test]
-async fn expensive_requests_wait_for_each_other_but_others_do_not_wait_for_them() {
-    let put = PutRequest { key: "k".into(), ..PutRequest::default() };
-    let get = RangeRequest { key: "k".into(), ..RangeRequest::default() };
-    let scan = RangeRequest { range_end: "l".into(), ..get.clone() };
-    let keep = PutRequest { ignore_value: true, ..put.clone() };
-    let delete = DeleteRangeRequest { key: "a".into(), range_end: "b".into(), prev_kv: false };
-    let txn = |failure| TxnRequest { failure, ..TxnRequest::default() };
-    let nested = |ops| Op::Txn(txn(vec![TxnOp::Txn(txn(ops))]));
-    let cheap = nested(vec![TxnOp::Put(put.clone()), TxnOp::Range(get.clone())]);
-    assert_eq!(expensive_work(&cheap, UNCOUNTED), None);
-
-    let cases = [
-        (Op::Range(scan.clone()), 64),
-        (Op::Put(keep.clone()), 128),
-        (Op::DeleteRange(delete.clone()), 4),
-        (Op::Lease(LeaseOp::List), 64),
-        (Op::Lease(LeaseOp::KeepAlive(vec![1; 1024])), 4),
-        (nested(vec![TxnOp::Put(put.clone()); 128]), 32),
-        (nested(vec![TxnOp::Put(keep); 128]), 1),
-        (nested(vec![TxnOp::Put(put), TxnOp::Range(scan.clone())]), 4),
-        (nested(vec![TxnOp::Range(scan); 128]), 1),
-        (nested(vec![TxnOp::DeleteRange(delete), TxnOp::Range(get)]), 2),
-    ];
-    for (op, at_a_time) in cases {
-        let queues = Queues::new(1000);
-        let flow = Flow::default();
-        let units = expensive_work(&op, UNCOUNTED).unwrap();
-        let admit =
-            |answered_by| queues.work_queue(&op, answered_by).acquire_many(&flow, units).now_or_never();
-        let admitted: Vec<_> = std::iter::from_fn(|| admit(AnsweredBy::Cluster)).collect();
-        assert_eq!(admitted.len(), at_a_time, "{op:?}");
-        assert!(admit(AnsweredBy::OwnState).is_some(), "a serializable read");
-    }
 }

@@ -157,7 +157,7 @@ impl ControlService for Control {
         request: Request<pb::GetLeaseTimeRequest>,
     ) -> Result<Response<pb::GetLeaseTimeResponse>, Status> {
         self.admit_member(&request)?;
-        let response = measure_leases(&self.node, request.get_ref()).await?;
+        let response = measure_leases(&self.node, request.get_ref())?;
         refund(request.extensions());
         Ok(Response::new(response))
     }

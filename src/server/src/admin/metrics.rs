@@ -21,7 +21,7 @@ pub(super) async fn metrics_of(service: &SharedService, headers: &HeaderMap) -> 
     let mut metrics = Metrics::for_request(headers);
     add_port(&mut metrics, service.upstream.reports.has_leader().await, &service.activity);
     let of_store = service.upstream.replica.iter().flat_map(|replica| replica.store_usage());
-    add_limits(&mut metrics, service.queues.usage().chain(of_store));
+    add_limits(&mut metrics, service.admission.usage().chain(of_store));
     match service.upstream.reports.add_metrics(&mut metrics).await {
         Ok(()) => metrics.into_response(),
         Err(error) => (StatusCode::SERVICE_UNAVAILABLE, error.to_string()).into_response(),

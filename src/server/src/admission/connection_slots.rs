@@ -24,7 +24,7 @@ use consensusctl_kv::MAX_RESULT_BYTES;
 use consensusctl_telemetry::{Limit, Usage};
 use nix::sys::resource::{Resource, getrlimit};
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, timeout};
 
 use super::budget::{default_call_memory, log_reached, max_connections, memory_budget};
 use super::members::MemberAccount;
@@ -71,6 +71,8 @@ struct SlotPool {
     freed: Notify,
     /// How much memory all connections hold together.
     held: AtomicUsize,
+    /// Notified when memory becomes free.
+    memory_freed: Notify,
     /// How much memory all connections may hold together, in bytes.
     limit: AtomicUsize,
     /// The queue for large results. It is created on first use, when the memory limit is known.
@@ -144,6 +146,7 @@ impl ConnectionSlots {
             open,
             freed: Notify::new(),
             held: AtomicUsize::new(0),
+            memory_freed: Notify::new(),
             results: OnceLock::new(),
             limit: AtomicUsize::new(default_call_memory(memory_budget())),
             budget: Arc::new(CpuBudget::new()),
@@ -370,8 +373,10 @@ impl ConnectionMemory {
             if Instant::now() >= deadline {
                 slots.lock().evict_largest(slots.limit());
             }
-            sleep(POLL).await;
+            drop(timeout(POLL, slots.0.memory_freed.notified()).await);
         }
+        // What was freed may suffice for another result.
+        slots.0.memory_freed.notify_one();
         (room, self.hold(bytes))
     }
 }
@@ -419,6 +424,8 @@ impl HeldMemory {
         let all = slots.0.held.fetch_add(change, Ordering::Relaxed).wrapping_add(change);
         if bytes > self.bytes && all > slots.limit() {
             slots.lock().evict_largest(slots.limit());
+        } else if bytes < self.bytes {
+            slots.0.memory_freed.notify_one();
         }
         self.bytes = bytes;
     }

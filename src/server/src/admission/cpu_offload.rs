@@ -1,5 +1,4 @@
-//! Work that is cheap to ask for and takes a lot of processor time: TLS handshakes, messages that are compressed, and
-//! digests of large results.
+//! Work that is cheap to ask for and takes a lot of processor time: TLS handshakes, and messages that are compressed.
 //!
 //! Each kind of work has its own thread, so that it delays no other work.
 
@@ -18,8 +17,6 @@ use crate::api::errors::stopped;
 pub(crate) static HANDSHAKES: LazyLock<Runtime> = LazyLock::new(|| thread("handshakes"));
 /// The thread for compressed requests, which all ports of this process share.
 static COMPRESSION: LazyLock<Runtime> = LazyLock::new(|| thread("compression"));
-/// The thread for digests of large results, which all ports of this process share.
-pub(crate) static DIGESTS: LazyLock<Runtime> = LazyLock::new(|| thread("digests"));
 
 fn thread(name: &str) -> Runtime {
     let runtime =

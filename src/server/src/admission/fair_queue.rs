@@ -1,9 +1,9 @@
-//! [`FairQueue`]: a semaphore whose waiters are served in round robin.
+//! [`FairQueue`]: a semaphore that shares its units equally between those who wait.
 //!
 //! Anyone can open hundreds of connections, and make thousands of calls on each. In the order of arrival, everyone
-//! would wait for those who ask for the most. So principals are served in round robin, and so are the connections of
-//! each principal. The calls of one connection keep their order. Nobody is refused, and the queue remembers nothing
-//! about those who no longer wait.
+//! would wait for those who ask for the most. So principals take turns, and so do the connections of each principal.
+//! Whoever asks for more units gets fewer turns (self-clocked fair queuing; Golestani, 1994). The calls of one connection
+//! keep their order. Nobody is refused, and the queue remembers nothing about those who no longer wait.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 
 use crate::api::flow::{Flow, Principal};
 
-/// A semaphore with a fixed number of units, whose waiters are served in round robin. Cheap to clone.
+/// A semaphore with a fixed number of units, which are shared fairly. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct FairQueue(Arc<Mutex<QueueState>>);
 
@@ -27,7 +27,7 @@ struct QueueState {
     next_ticket: u64,
     /// The waiters, grouped by principal (user or address), then by connection, and keyed by their number in the order
     /// of arrival.
-    waiting: RoundRobin<Principal, RoundRobin<u64, BTreeMap<u64, Waiter>>>,
+    waiting: Turns<Principal, Turns<u64, BTreeMap<u64, Waiter>>>,
 }
 
 #[derive(Debug)]
@@ -44,8 +44,6 @@ pub(crate) struct Permit {
     /// The flow and the ticket number that locate the waiter in the queue; `None` once [`FairQueue::acquire`] has
     /// returned.
     place: Option<(Flow, u64)>,
-    /// A permit of another queue, which is held for as long as this permit.
-    pub(super) attached: Option<Box<Self>>,
 }
 
 impl FairQueue {
@@ -53,7 +51,7 @@ impl FairQueue {
         Self(Arc::new(Mutex::new(QueueState {
             free: capacity as isize,
             next_ticket: 0,
-            waiting: RoundRobin::default(),
+            waiting: Turns::default(),
         })))
     }
 
@@ -68,7 +66,7 @@ impl FairQueue {
     pub(crate) async fn acquire_many(&self, flow: &Flow, units: usize) -> Permit {
         let units = units as isize;
         let waiter = self.lock().take_or_enqueue(flow, units);
-        let mut permit = Permit { queue: self.clone(), units, place: None, attached: None };
+        let mut permit = Permit { queue: self.clone(), units, place: None };
         if let Some((ticket, granted)) = waiter {
             permit.place = Some((flow.clone(), ticket));
             granted.await.expect("a waiter leaves the queue only with a permit, or when it is dropped");
@@ -91,8 +89,8 @@ impl QueueState {
         let (grant, granted) = oneshot::channel();
         self.next_ticket += 1;
         self.waiting
-            .entry(&flow.principal)
-            .entry(&flow.connection)
+            .entry(&flow.principal, units)
+            .entry(&flow.connection, units)
             .insert(self.next_ticket, Waiter { units, grant });
         Some((self.next_ticket, granted))
     }
@@ -110,14 +108,6 @@ impl QueueState {
         }
         waiter
     }
-
-    /// Takes the next waiter out of the queue.
-    fn pop(&mut self) -> Option<Waiter> {
-        let (principal, connections) = self.waiting.rotate()?;
-        let (connection, tickets) = connections.rotate()?;
-        let ticket = *tickets.first_key_value()?.0;
-        self.remove(&Flow { principal, connection }, ticket)
-    }
 }
 
 impl Drop for Permit {
@@ -128,7 +118,7 @@ impl Drop for Permit {
         }
         state.free += self.units;
         while state.free > 0
-            && let Some(Waiter { units, grant }) = state.pop()
+            && let Some(Waiter { units, grant }) = state.waiting.pop()
         {
             state.free -= units;
             // If that waiter is giving up just now, it no longer finds its place, and passes the units on.
@@ -137,44 +127,79 @@ impl Drop for Permit {
     }
 }
 
-/// A map whose keys are visited in round robin.
-#[derive(Debug, Default)]
-struct RoundRobin<K, V> {
-    /// Each value with the position of its key in `order`.
-    entries: BTreeMap<K, (u64, V)>,
-    order: BTreeMap<u64, K>,
-    last: u64,
+/// Waiters in the order in which they are served.
+trait Backlog: Default {
+    /// The units that the next waiter asks for; `None` if nobody waits.
+    fn next_units(&self) -> Option<isize>;
+
+    fn pop(&mut self) -> Option<Waiter>;
 }
 
-impl<K: Ord + Clone, V: Default> RoundRobin<K, V> {
-    /// The value of a key. A new key comes last.
-    fn entry(&mut self, key: &K) -> &mut V {
-        let (_, value) = self.entries.entry(key.clone()).or_insert_with(|| {
-            self.last += 1;
-            self.order.insert(self.last, key.clone());
-            (self.last, V::default())
-        });
-        value
+impl Backlog for BTreeMap<u64, Waiter> {
+    fn next_units(&self) -> Option<isize> {
+        self.first_key_value().map(|(_, waiter)| waiter.units)
     }
 
-    fn get_mut(&mut self, key: &K) -> Option<&mut V> {
-        self.entries.get_mut(key).map(|(_, value)| value)
+    fn pop(&mut self) -> Option<Waiter> {
+        self.pop_first().map(|(_, waiter)| waiter)
+    }
+}
+
+/// The virtual time at which a backlog's next waiter is due, and a number that breaks ties in the order of arrival.
+type Turn = (u64, u64);
+
+/// Backlogs that take turns. A turn is due after as much virtual time as its waiter has units.
+#[derive(Debug, Default)]
+struct Turns<K, B> {
+    entries: BTreeMap<K, (Turn, B)>,
+    order: BTreeMap<Turn, K>,
+    /// The virtual time: when the last turn was due.
+    now: u64,
+    last_number: u64,
+}
+
+impl<K: Ord + Clone, B: Backlog> Turns<K, B> {
+    /// The backlog of a key. A new key gets a turn for `units` units.
+    fn entry(&mut self, key: &K, units: isize) -> &mut B {
+        if !self.entries.contains_key(key) {
+            self.schedule(key.clone(), B::default(), units);
+        }
+        self.get_mut(key).expect("the key has a backlog")
+    }
+
+    fn schedule(&mut self, key: K, backlog: B, units: isize) {
+        self.last_number += 1;
+        let turn = (self.now + units.max(1) as u64, self.last_number);
+        self.order.insert(turn, key.clone());
+        self.entries.insert(key, (turn, backlog));
+    }
+
+    fn get_mut(&mut self, key: &K) -> Option<&mut B> {
+        self.entries.get_mut(key).map(|(_, backlog)| backlog)
     }
 
     fn remove(&mut self, key: &K) {
-        if let Some((position, _)) = self.entries.remove(key) {
-            self.order.remove(&position);
+        if let Some((turn, _)) = self.entries.remove(key) {
+            self.order.remove(&turn);
         }
     }
+}
 
-    /// Returns the first entry, and moves it to the end of the order.
-    fn rotate(&mut self) -> Option<(K, &mut V)> {
-        let (_, key) = self.order.pop_first()?;
-        let (position, value) = self.entries.get_mut(&key)?;
-        self.last += 1;
-        *position = self.last;
-        self.order.insert(self.last, key.clone());
-        Some((key, value))
+impl<K: Ord + Clone + Default, B: Backlog> Backlog for Turns<K, B> {
+    fn next_units(&self) -> Option<isize> {
+        let (_, key) = self.order.first_key_value()?;
+        self.entries.get(key)?.1.next_units()
+    }
+
+    fn pop(&mut self) -> Option<Waiter> {
+        let ((due, _), key) = self.order.pop_first()?;
+        let (_, mut backlog) = self.entries.remove(&key)?;
+        self.now = due;
+        let waiter = backlog.pop();
+        if let Some(units) = backlog.next_units() {
+            self.schedule(key, backlog, units);
+        }
+        waiter
     }
 }
 
@@ -188,11 +213,12 @@ mod tests {
         Flow::new(address.parse().unwrap(), connection)
     }
 
-    /// The order in which these flows get the only permit, if they ask in the given order.
-    fn order_of(flows: &[Flow]) -> Vec<usize> {
+    /// The order in which these calls get a queue's only unit, if they ask in the given order.
+    fn order_of(calls: &[(Flow, usize)]) -> Vec<usize> {
         let queue = FairQueue::new(1);
         let first = queue.acquire(&Flow::default()).now_or_never().unwrap();
-        let mut waiting: Vec<_> = flows.iter().map(|flow| Box::pin(queue.acquire(flow).fuse())).collect();
+        let mut waiting: Vec<_> =
+            calls.iter().map(|(flow, units)| Box::pin(queue.acquire_many(flow, *units).fuse())).collect();
         let mut next =
             || waiting.iter_mut().enumerate().find_map(|(n, call)| Some((n, call.now_or_never()?)));
         assert!(next().is_none());
@@ -206,8 +232,17 @@ mod tests {
         let two = flow("10.0.0.1", 2);
         let other = flow("10.0.0.2", 3);
         let user = one.as_user("alice");
-        let flows = [&one, &one, &one, &two, &other, &other, &user].map(Flow::clone);
+        let flows = [&one, &one, &one, &two, &other, &other, &user].map(|flow| (flow.clone(), 1));
         assert_eq!(order_of(&flows), [0, 4, 6, 3, 5, 1, 2]);
+    }
+
+    #[test]
+    fn whoever_asks_for_more_units_gets_fewer_turns_but_is_served() {
+        let heavy = flow("10.0.0.1", 1);
+        for light in [flow("10.0.0.1", 2), flow("10.0.0.2", 2)] {
+            let calls = [vec![(heavy.clone(), 3); 2], vec![(light, 1); 6]].concat();
+            assert_eq!(order_of(&calls), [2, 3, 0, 4, 5, 6, 1, 7]);
+        }
     }
 
     #[test]

@@ -3,7 +3,7 @@
 //! # Invariants
 //!
 //! 1. All [`Room`]s together have at most half of the memory for calls, or a quarter and one result if that is more.
-//! 2. Results get room in the order of a [`FairQueue`], whatever their sizes.
+//! 2. Results get room in the order of a [`FairQueue`].
 //! 3. One connection alone does not keep others waiting, as long as its share and one more result fit into the queue.
 //! 4. The queue closes a connection only while a result waits: one that has stopped reading, or the slowest if all
 //!    together are too slow. The time that a result spends in the queue or in the cluster is not held against it.
@@ -37,7 +37,7 @@ const GRACE_PERIOD: Duration = Duration::from_secs(3);
 /// more than [`GRACE_PERIOD`] past its deadline.
 const STALL_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// How often a result that waits for memory checks for free memory, or for slow connections to close.
+/// How often a result that waits for memory looks for slow connections to close.
 pub(super) const POLL: Duration = Duration::from_millis(100);
 
 /// Limits one connection's part of the result queue: a connection that holds `1 / SHARES` of the capacity must wait

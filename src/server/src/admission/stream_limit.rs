@@ -155,6 +155,10 @@ impl StreamHolder {
         Self { key: (flow, NEXT.fetch_add(1, Ordering::Relaxed)), evicted: Arc::default() }
     }
 
+    pub(crate) fn flow(&self) -> &Flow {
+        &self.key.0
+    }
+
     /// Completes when the stream is evicted, with the error for its client.
     pub(crate) async fn evicted(&self) -> Status {
         self.evicted.notified().await;

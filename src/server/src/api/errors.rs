@@ -190,11 +190,6 @@ pub(crate) fn other_cluster(here: u64, meant: u64) -> Status {
     never_executed(Code::FailedPrecondition, text)
 }
 
-/// The status for a request above the limit of concurrent requests.
-pub(crate) fn too_many_requests() -> Status {
-    never_executed_because(RejectReason::TooManyRequests)
-}
-
 /// Returns the gRPC code and the etcd-style error message for a request that was rejected for `reason`.
 const fn etcd_error(reason: RejectReason) -> (Code, &'static str) {
     match reason {

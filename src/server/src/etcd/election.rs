@@ -15,8 +15,8 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
+use super::key_turns::{KeyTurns, Turn};
 use super::wait_queue::{acquire, lease_for, read, run};
-use crate::admission::key_turns::Turn;
 use crate::admission::stream_limit::StreamHolder;
 use crate::api::errors::store_error_of;
 use crate::service::SharedService;
@@ -27,17 +27,18 @@ use crate::service::subscription::Subscription;
 #[derive(Clone)]
 pub(crate) struct ElectionService {
     service: Arc<SharedService>,
+    key_turns: KeyTurns,
 }
 
 impl ElectionService {
     pub(crate) fn new(service: Arc<SharedService>) -> Self {
-        Self { service }
+        Self { service, key_turns: KeyTurns::default() }
     }
 
     /// Waits until no other call of the same user or address writes to `key`.
     async fn take_turn(&self, caller: &Caller, key: &Bytes) -> Result<Turn, Status> {
         let principal = self.service.flow(caller).await?.principal;
-        Ok(self.service.queues.key_turns.take(principal, key.clone()).await)
+        Ok(self.key_turns.take(principal, key.clone()).await)
     }
 }
 
@@ -88,7 +89,7 @@ impl Election for ElectionService {
     ) -> Result<Response<Self::ObserveStream>, Status> {
         let caller = self.service.caller_of(&request);
         let holder = StreamHolder::new(self.service.flow(&caller).await?);
-        let permit = self.service.queues.streams.observers.take(&holder)?;
+        let permit = self.service.admission.streams.observers.take(&holder)?;
         let queue = WaitQueue::new(&request.into_inner().name);
         let subscription = Subscription::start(&self.service.upstream).await?;
         let (responses, stream) = mpsc::channel(1);

@@ -35,7 +35,6 @@ use prost_reflect::{
 };
 use serde_json::value::RawValue;
 use serde_json::{Deserializer, Serializer, json};
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tokio_stream::StreamExt;
 use tonic::client::Grpc;
@@ -44,9 +43,9 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
 use crate::admission::connection_info::ConnectionInfo;
-use crate::admission::fair_queue::FairQueue;
+use crate::admission::work::{JOB_UNITS, Work};
 use crate::api::deadline::{TIMEOUT, latest_response};
-use crate::api::errors::{stopped, too_large};
+use crate::api::errors::too_large;
 use crate::api::flow::Flow;
 
 /// The time limit for receiving the body of a request.
@@ -133,17 +132,13 @@ pub(crate) fn methods() -> impl Iterator<Item = (&'static str, MethodDescriptor)
 }
 
 /// Adds the routes of etcd's JSON API, which translate each call and pass it to the gRPC `services`.
-pub(crate) fn with_json(services: &Router, max_message_bytes: usize, translations: &FairQueue) -> Router {
+pub(crate) fn with_json(services: &Router, max_message_bytes: usize, work: &Work) -> Router {
     // Base64 takes four characters for three bytes, and the rest is small.
     let max_body_bytes = max_message_bytes / 3 * 4;
     let mut router = services.clone();
     for (path, descriptor) in methods() {
-        let method = JsonMethod {
-            descriptor,
-            max_body_bytes,
-            services: services.clone(),
-            translations: translations.clone(),
-        };
+        let method =
+            JsonMethod { descriptor, max_body_bytes, services: services.clone(), work: work.clone() };
         let method = Arc::new(method);
         for prefix in PREFIXES {
             let method = Arc::clone(&method);
@@ -170,8 +165,7 @@ struct JsonMethod {
     max_body_bytes: usize,
     /// The gRPC services that serve the translated calls.
     services: Router,
-    /// The queue that limits large conversions between JSON and protobuf to one at a time.
-    translations: FairQueue,
+    work: Work,
 }
 
 impl JsonMethod {
@@ -193,7 +187,7 @@ impl JsonMethod {
         let body =
             body.map_err(|error| Status::try_from_error(error.into()).unwrap_or_else(|_| too_large()))?;
         let connection = extensions.get::<ConnectionInfo>().cloned();
-        let translations = Translations { queue: self.translations.clone(), connection };
+        let translations = Translations { work: self.work.clone(), connection };
         let method = self.descriptor.clone();
         let requests = translations.run(body, move |body| from_json(&method, &body)).await?;
         let requests = tokio_stream::iter(split(requests));
@@ -266,7 +260,7 @@ pub(crate) fn split(mut encoded: Bytes) -> impl Iterator<Item = Bytes> {
 /// Converts the requests and responses of one call between JSON and protobuf.
 #[derive(Clone)]
 struct Translations {
-    queue: FairQueue,
+    work: Work,
     connection: Option<ConnectionInfo>,
 }
 
@@ -287,13 +281,8 @@ impl Translations {
             return translate(input);
         }
         let flow = self.connection.as_ref().map_or_else(Flow::default, |connection| connection.flow.clone());
-        let permit = self.queue.acquire(&flow).await;
-        let output = spawn_blocking(move || {
-            let _permit = permit;
-            translate(input)
-        });
-        // The task fails only if the runtime is shutting down.
-        output.await.map_err(|_| stopped())?
+        // A message takes many times its size while it is translated, so a translation fills its lane.
+        self.work.run_job(&flow, 2 * JOB_UNITS, move || translate(input)).await?
     }
 }
 

@@ -11,14 +11,14 @@ use crate::api::flow::Principal;
 /// Mutexes that serialize an election leader's writes to its key. The writes are conditional, so concurrent calls would
 /// make each other fail. Cheap to clone.
 #[derive(Clone, Default)]
-pub(crate) struct KeyTurns(Arc<Mutex<BTreeMap<Writer, Arc<AsyncMutex<()>>>>>);
+pub(super) struct KeyTurns(Arc<Mutex<BTreeMap<Writer, Arc<AsyncMutex<()>>>>>);
 
 /// Identifies a mutex in [`KeyTurns`]: the caller's user or address, and the election key. Including the caller keeps
 /// unauthorized callers from delaying the real leader.
 type Writer = (Principal, Bytes);
 
 /// A call's claim on the mutex that serializes the writes of one [`Writer`].
-pub(crate) struct Turn {
+pub(super) struct Turn {
     turns: KeyTurns,
     writer: Writer,
     guard: Option<OwnedMutexGuard<()>>,
@@ -26,7 +26,7 @@ pub(crate) struct Turn {
 
 impl KeyTurns {
     /// Waits until no other call of `principal` writes to `key`. Cancel safe.
-    pub(crate) async fn take(&self, principal: Principal, key: Bytes) -> Turn {
+    pub(super) async fn take(&self, principal: Principal, key: Bytes) -> Turn {
         let writer = (principal, key);
         let mut turn = Turn { turns: self.clone(), writer: writer.clone(), guard: None };
         let lock =

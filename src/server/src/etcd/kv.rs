@@ -1,15 +1,7 @@
 //! etcd's `KV` service.
 //!
-//! **A put normally bypasses [`KvService`].** So do `Range`, `Txn` and `DeleteRange`: `listener/router.rs` sends them
-//! down the fast path (`listener/fast_path.rs`) if all of this holds:
-//!
-//! - The call is a gRPC `POST` without compression.
-//! - Its body is one HTTP/2 data frame with exactly one message that decodes, at most 16 KiB with its prefix.
-//! - The node's data is not known to be corrupt.
-//!
-//! Other calls, JSON calls and `Compact` go through the gRPC library to `KvService`. Both paths end in
-//! [`KvCall::execute`], so code that must see every `Put` call belongs there. Puts in a batch of the
-//! [session service](super::session) use neither: they join at [`SharedService::propose_command`].
+//! **A put normally bypasses [`KvService`]**, because it is a [`UnaryCall`]. So do `Range`, `Txn` and `DeleteRange`. Puts
+//! in a batch of the [session service](super::session) join at [`SharedService::propose_command`].
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -25,6 +17,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
 use super::large_reads::{LargeRead, needs_pages, read_txn};
+use super::unary::{UnaryCall, serve};
 use crate::api::errors::{CallKind, ExecuteResult, deadline_exceeded, malformed, mismatch};
 use crate::service::SharedService;
 use crate::service::caller::Caller;
@@ -35,28 +28,7 @@ pub(crate) struct KvService {
     pub(crate) service: Arc<SharedService>,
 }
 
-/// A request that reads or writes keys.
-pub(crate) trait KvCall: Message + Clone + Default + 'static {
-    type Response: Message;
-
-    /// Executes the request for a caller.
-    fn execute(
-        self,
-        service: &Arc<SharedService>,
-        caller: &Caller,
-        metadata: &MetadataMap,
-    ) -> impl Future<Output = Result<Self::Response, Status>> + Send;
-
-    /// Returns this request as a `RangeRequest`, or `None` if it is of another type.
-    ///
-    /// Range requests get special treatment, because they are safe to retry and their results may be [too
-    /// large](super::large_reads) for `execute`.
-    fn as_range(&self) -> Option<&pb::RangeRequest> {
-        None
-    }
-}
-
-impl KvCall for pb::RangeRequest {
+impl UnaryCall for pb::RangeRequest {
     type Response = pb::RangeResponse;
 
     async fn execute(
@@ -79,7 +51,7 @@ impl KvCall for pb::RangeRequest {
     }
 }
 
-impl KvCall for pb::PutRequest {
+impl UnaryCall for pb::PutRequest {
     type Response = pb::PutResponse;
 
     async fn execute(
@@ -97,7 +69,7 @@ impl KvCall for pb::PutRequest {
     }
 }
 
-impl KvCall for pb::DeleteRangeRequest {
+impl UnaryCall for pb::DeleteRangeRequest {
     type Response = pb::DeleteRangeResponse;
 
     async fn execute(
@@ -114,7 +86,7 @@ impl KvCall for pb::DeleteRangeRequest {
     }
 }
 
-impl KvCall for pb::TxnRequest {
+impl UnaryCall for pb::TxnRequest {
     type Response = pb::TxnResponse;
 
     async fn execute(
@@ -169,18 +141,18 @@ impl Kv for KvService {
     }
 
     async fn put(&self, request: Request<pb::PutRequest>) -> Result<Response<pb::PutResponse>, Status> {
-        self.serve(request).await
+        serve(&self.service, request).await
     }
 
     async fn delete_range(
         &self,
         request: Request<pb::DeleteRangeRequest>,
     ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
-        self.serve(request).await
+        serve(&self.service, request).await
     }
 
     async fn txn(&self, request: Request<pb::TxnRequest>) -> Result<Response<pb::TxnResponse>, Status> {
-        self.serve(request).await
+        serve(&self.service, request).await
     }
 
     async fn compact(
@@ -200,14 +172,6 @@ impl Kv for KvService {
             (kv::Response::Compact(compaction), header) => Ok(Response::new(header.compact(compaction))),
             (other, _) => Err(mismatch(&other)),
         }
-    }
-}
-
-impl KvService {
-    async fn serve<C: KvCall>(&self, request: Request<C>) -> Result<Response<C::Response>, Status> {
-        let caller = self.service.caller_of(&request);
-        let (metadata, _, call) = request.into_parts();
-        call.execute(&self.service, &caller, &metadata).await.map(Response::new)
     }
 }
 

@@ -13,9 +13,12 @@ use futures_util::future::join_all;
 use futures_util::stream::BoxStream;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::unary::{UnaryCall, serve};
 use crate::admission::stream_limit::StreamHolder;
+use crate::admission::work::Lane;
 use crate::api::errors::{mismatch, stopped, store_error_of};
 use crate::node::renewals::MAX_RENEWALS;
 use crate::service::SharedService;
@@ -109,35 +112,92 @@ fn kept_alive(answer: &Renewed, number: usize, id: i64) -> KeptAlive {
     Ok(pb::LeaseKeepAliveResponse { header: Some(*header), id, ttl })
 }
 
+impl UnaryCall for pb::LeaseGrantRequest {
+    type Response = pb::LeaseGrantResponse;
+
+    async fn execute(
+        self,
+        service: &Arc<SharedService>,
+        caller: &Caller,
+        metadata: &MetadataMap,
+    ) -> Result<Self::Response, Status> {
+        let id = if self.id == 0 { rand::random_range(1..=i64::MAX) } else { self.id };
+        let op = Op::Lease(LeaseOp::Grant { id, ttl: self.ttl });
+        match lease_answer(service.propose(caller, op, 0, metadata).await?)? {
+            (LeaseResponse { revision, result: LeaseResult::Granted { id, ttl } }, header) => {
+                Ok(pb::LeaseGrantResponse {
+                    header: Some(header.at(revision)),
+                    id,
+                    ttl,
+                    error: String::new(),
+                })
+            }
+            (other, _) => Err(unexpected(&other)),
+        }
+    }
+}
+
+impl UnaryCall for pb::LeaseRevokeRequest {
+    type Response = pb::LeaseRevokeResponse;
+
+    async fn execute(
+        self,
+        service: &Arc<SharedService>,
+        caller: &Caller,
+        metadata: &MetadataMap,
+    ) -> Result<Self::Response, Status> {
+        let op = Op::Lease(LeaseOp::Revoke(self.id));
+        let (response, header) = lease_answer(service.propose(caller, op, 0, metadata).await?)?;
+        Ok(pb::LeaseRevokeResponse { header: Some(header.at(response.revision)) })
+    }
+}
+
+impl UnaryCall for pb::LeaseTimeToLiveRequest {
+    type Response = pb::LeaseTimeToLiveResponse;
+
+    async fn execute(
+        self,
+        service: &Arc<SharedService>,
+        caller: &Caller,
+        metadata: &MetadataMap,
+    ) -> Result<Self::Response, Status> {
+        let Self { id, keys } = self;
+        let answer = service.query(caller, Op::Lease(LeaseOp::Show { id, keys }), 0, false, metadata).await?;
+        let (LeaseResponse { revision, result }, header) = lease_answer(answer)?;
+        let header = Some(header.at(revision));
+        let LeaseResult::Shown(Some(LeaseInfo { ttl, renewal, keys })) = result else {
+            // As in etcd, an unknown lease is not an error here.
+            return Ok(pb::LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() });
+        };
+        let renewal = Renewal { number: renewal, lease: id, ttl };
+        let flow = service.flow(caller).await?;
+        // Other nodes are asked, which must not keep writes waiting.
+        let _permit = service.admission.work.admit(Lane::Scans, &flow, 0, 0).await;
+        let remaining = service.upstream.store.remaining_time(&service.access_of(caller), renewal).await?;
+        Ok(pb::LeaseTimeToLiveResponse {
+            header,
+            id,
+            ttl: remaining.as_secs() as i64,
+            granted_ttl: ttl,
+            keys,
+        })
+    }
+}
+
 #[tonic::async_trait]
 impl Lease for LeaseService {
     async fn lease_grant(
         &self,
         request: Request<pb::LeaseGrantRequest>,
     ) -> Result<Response<pb::LeaseGrantResponse>, Status> {
-        let caller = self.service.caller_of(&request);
-        let (metadata, _, pb::LeaseGrantRequest { id, ttl }) = request.into_parts();
-        let id = if id == 0 { rand::random_range(1..=i64::MAX) } else { id };
-        let answer =
-            self.service.propose(&caller, Op::Lease(LeaseOp::Grant { id, ttl }), 0, &metadata).await?;
-        match lease_answer(answer)? {
-            (LeaseResponse { revision, result: LeaseResult::Granted { id, ttl } }, header) => {
-                let header = Some(header.at(revision));
-                Ok(Response::new(pb::LeaseGrantResponse { header, id, ttl, error: String::new() }))
-            }
-            (other, _) => Err(unexpected(&other)),
-        }
+        serve(&self.service, request).await
     }
 
     async fn lease_revoke(
         &self,
         request: Request<pb::LeaseRevokeRequest>,
     ) -> Result<Response<pb::LeaseRevokeResponse>, Status> {
-        let caller = self.service.caller_of(&request);
-        let (metadata, _, pb::LeaseRevokeRequest { id }) = request.into_parts();
-        let answer = self.service.propose(&caller, Op::Lease(LeaseOp::Revoke(id)), 0, &metadata).await?;
-        let (response, header) = lease_answer(answer)?;
-        Ok(Response::new(pb::LeaseRevokeResponse { header: Some(header.at(response.revision)) }))
+        serve(&self.service, request).await
     }
 
     type LeaseKeepAliveStream = BoxStream<'static, KeptAlive>;
@@ -148,7 +208,7 @@ impl Lease for LeaseService {
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
         let caller = Arc::new(self.service.caller_of(&request));
         let holder = StreamHolder::new(self.service.flow(&caller).await?);
-        let permit = self.service.queues.streams.keep_alives.take(&holder)?;
+        let permit = self.service.admission.streams.keep_alives.take(&holder)?;
         let service = Arc::clone(&self.service);
         let (responses, stream) = mpsc::channel(1);
         let keep_alives = self.keep_alives.clone();
@@ -168,27 +228,7 @@ impl Lease for LeaseService {
         &self,
         request: Request<pb::LeaseTimeToLiveRequest>,
     ) -> Result<Response<pb::LeaseTimeToLiveResponse>, Status> {
-        let caller = self.service.caller_of(&request);
-        let (metadata, _, pb::LeaseTimeToLiveRequest { id, keys }) = request.into_parts();
-        let answer =
-            self.service.query(&caller, Op::Lease(LeaseOp::Show { id, keys }), 0, false, &metadata).await?;
-        let (LeaseResponse { revision, result }, header) = lease_answer(answer)?;
-        let header = Some(header.at(revision));
-        let LeaseResult::Shown(Some(LeaseInfo { ttl, renewal, keys })) = result else {
-            // As in etcd, an unknown lease is not an error here.
-            let unknown = pb::LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() };
-            return Ok(Response::new(unknown));
-        };
-        let renewal = Renewal { number: renewal, lease: id, ttl };
-        let remaining =
-            self.service.upstream.store.remaining_time(&self.service.access_of(&caller), renewal).await?;
-        Ok(Response::new(pb::LeaseTimeToLiveResponse {
-            header,
-            id,
-            ttl: remaining.as_secs() as i64,
-            granted_ttl: ttl,
-            keys,
-        }))
+        serve(&self.service, request).await
     }
 
     async fn lease_leases(

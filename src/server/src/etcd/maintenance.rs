@@ -18,6 +18,7 @@ use futures_util::stream::BoxStream;
 use tonic::{Request, Response, Status};
 
 use crate::admission::stream_limit::StreamHolder;
+use crate::admission::work::{JOB_UNITS, Lane};
 use crate::api::errors::{WITHOUT_QUORUM, malformed, mismatch, no_leader, too_large};
 use crate::api::version::{CLUSTER_VERSION, VERSION};
 use crate::observe::audit;
@@ -41,7 +42,7 @@ impl MaintenanceService {
         let caller = self.service.caller_of(request);
         let maintenance = self.allow(&caller, request, Action::Hash).await?;
         let flow = self.service.flow_for(&caller, &Action::Hash).await?;
-        let permit = self.service.queues.hashes.acquire(&flow).await;
+        let permit = self.service.admission.work.admit(Lane::Jobs, &flow, JOB_UNITS, 0).await;
         maintenance.hash(scope, permit).await
     }
 
@@ -186,7 +187,7 @@ impl Maintenance for MaintenanceService {
         })?;
         maintenance.prepare_snapshot().await?;
         let holder = StreamHolder::new(self.service.flow_for(&caller, &Action::Snapshot).await?);
-        let slot = self.service.queues.streams.snapshots.take(&holder)?;
+        let slot = self.service.admission.streams.snapshots.take(&holder)?;
         let pinned = state_of(request.metadata()).map_err(malformed)?;
         let responses = maintenance.snapshot(pinned, slot).await?;
         Ok(Response::new(holder.serve(responses)))

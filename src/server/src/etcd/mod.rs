@@ -5,6 +5,7 @@
 pub(crate) mod auth;
 pub(crate) mod election;
 pub(crate) mod json_gateway;
+mod key_turns;
 pub(crate) mod kv;
 pub(crate) mod large_reads;
 pub(crate) mod lease;
@@ -12,5 +13,6 @@ pub(crate) mod lock;
 pub(crate) mod maintenance;
 pub(crate) mod session;
 mod stream_task;
+pub(crate) mod unary;
 mod wait_queue;
 pub(crate) mod watch;

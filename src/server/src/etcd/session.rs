@@ -14,14 +14,13 @@ use consensusctl_coordination::ReadSummary;
 use consensusctl_core::{Decode, Encode};
 use consensusctl_kv::{self as kv, Command, KvError, Op, RangeRequest, Reply};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use tokio::task::JoinSet;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
 use crate::admission::connection_info::ConnectionInfo;
-use crate::admission::cpu_offload::DIGESTS;
 use crate::admission::memory::hold_for_batch;
-use crate::api::errors::{CallKind, malformed, stopped, store_error, store_error_of, too_large};
+use crate::admission::work::JOB_UNITS;
+use crate::api::errors::{CallKind, malformed, store_error, store_error_of, too_large};
 use crate::service::SharedService;
 use crate::service::caller::Caller;
 
@@ -82,15 +81,11 @@ impl SessionService for SessionHandler {
         // The keys and values are shared with the store.
         let _held = caller.hold(kvs.len() * kv::KeyValue::SHARING_BYTES);
         let bytes = kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum::<usize>();
-        let summarize = async move { ReadSummary::of(reply, limit as usize).to_bytes() };
+        let summarize = move || ReadSummary::of(reply, limit as usize).to_bytes();
         let summary = if bytes >= LARGE_RESULT {
-            let permit = self.service.queues.digests.acquire(&flow).await;
-            // The task is cancelled if the caller gives up.
-            let mut task = JoinSet::new();
-            task.spawn_on(async move { (summarize.await, permit).0 }, DIGESTS.handle());
-            task.join_next().await.and_then(Result::ok).ok_or_else(stopped)?
+            self.service.admission.work.run_job(&flow, JOB_UNITS, summarize).await?
         } else {
-            summarize.await
+            summarize()
         };
         let signature = if is_small { replica.sign_summary(nonce, &range, &summary) } else { None };
         Ok(Response::new(SummarizeResponse { summary, signature: signature.unwrap_or_default() }))

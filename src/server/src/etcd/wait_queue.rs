@@ -12,7 +12,8 @@ use consensusctl_kv::{
 use tokio::sync::oneshot;
 use tonic::Status;
 
-use crate::api::errors::{mismatch, stopped, store_error, too_large};
+use crate::admission::work::AnsweredBy;
+use crate::api::errors::{ExecuteResult, mismatch, stopped, store_error, too_large};
 use crate::service::SharedService;
 use crate::service::caller::Caller;
 use crate::service::subscription::Subscription;
@@ -90,9 +91,13 @@ async fn take_steps(
     loop {
         match call.step() {
             QueueStep::Enter(txn) => {
-                let _permit = while_awaited(reply_to, service.detach(caller)).await?;
-                let response = execute(service, caller, txn).await?;
-                call.on_executed(&response);
+                let op = Op::Txn(txn);
+                let bytes = call.request_bytes();
+                let ticket =
+                    while_awaited(reply_to, service.admit(caller, &op, bytes, AnsweredBy::Cluster)).await?;
+                // The call must learn whether it has entered the queue, even if its caller has left.
+                let answer = service.submit(caller, Command { session: None, op }, ticket)?.await;
+                call.on_executed(&txn_response(answer)?);
             }
             QueueStep::Write(txn) => {
                 let response = while_awaited(reply_to, execute(service, caller, txn)).await?;
@@ -151,7 +156,11 @@ async fn wait(
 }
 
 async fn execute(service: &SharedService, caller: &Caller, txn: TxnRequest) -> Result<TxnResponse, Status> {
-    match service.execute(caller, Command { session: None, op: Op::Txn(txn) }, 0).await? {
+    txn_response(service.execute(caller, Command { session: None, op: Op::Txn(txn) }, 0).await)
+}
+
+fn txn_response(answer: ExecuteResult) -> Result<TxnResponse, Status> {
+    match answer? {
         (Response::Txn(txn), _) => Ok(txn),
         (other, _) => Err(mismatch(&other)),
     }

@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 use axum::Router;
 use axum::body::Body;
 use axum::http::Request;
-use axum::middleware::{Next, from_fn, from_fn_with_state};
+use axum::middleware::{Next, from_fn};
 use axum::response::Response;
 use consensusctl_client::proto::pb::etcdserverpb as pb;
 use consensusctl_net::tls::ClientPolicy;
@@ -32,8 +32,8 @@ use crate::admission::connection_info::ConnectionInfo;
 use crate::admission::memory::hold_for_call;
 use crate::admission::result_queue::RoomSlot;
 use crate::etcd::json_gateway::with_json;
-use crate::etcd::kv::KvCall;
 use crate::etcd::large_reads::{LargeRead, needs_pages};
+use crate::etcd::unary::UnaryCall;
 use crate::service::SharedService;
 use crate::service::availability::needs_of;
 
@@ -61,15 +61,14 @@ impl PortRouter {
         let for_calls = Arc::clone(&service);
         let answer = move |request: Request<Body>, next: Next| {
             let call = for_calls.activity.calls.begin(request.uri().path());
-            supervise(call, Arc::clone(&for_calls), request, |request| {
-                as_in_etcd(request, |request| next.run(request))
-            })
+            let admission = Arc::clone(&for_calls.admission);
+            let limited = |request| limit_streams(admission, request, next);
+            supervise(call, Arc::clone(&for_calls), request, |request| as_in_etcd(request, limited))
         };
-        let streams = from_fn_with_state(Arc::clone(&service.queues), limit_streams);
         let routes = routes.add_service(health.grpc().max_decoding_message_size(MAX_QUERY_BYTES));
-        let grpc = routes.into_axum_router().layer(streams).layer(from_fn(answer));
+        let grpc = routes.into_axum_router().layer(from_fn(answer));
         let api = if service.settings.json {
-            with_json(&grpc, service.settings.max_message_bytes(), &service.queues.translations)
+            with_json(&grpc, service.settings.max_message_bytes(), &service.admission.work)
         } else {
             grpc
         };
@@ -87,7 +86,7 @@ impl PortRouter {
 
     /// Passes a request to its handler, unless this port's policy refuses it.
     ///
-    /// Plain gRPC calls of `Put`, `Range`, `Txn` and `DeleteRange` take a fast path that bypasses the general router.
+    /// A plain gRPC call that is a [`UnaryCall`] takes a fast path that bypasses the general router.
     fn dispatch(&self, request: Request<RequestBody>) -> Responding {
         if let Some(refusal) = self.0.policy.refusal(&request) {
             return Box::pin(std::future::ready(Ok(refusal)));
@@ -96,11 +95,22 @@ impl PortRouter {
         if !is_plain_grpc(&request) {
             return self.route(request);
         }
-        match path.strip_prefix("/etcdserverpb.KV/") {
-            Some("Put") => Box::pin(self.clone().take_fast_path::<pb::PutRequest>(request)),
-            Some("Range") => Box::pin(self.clone().take_fast_path::<pb::RangeRequest>(request)),
-            Some("Txn") => Box::pin(self.clone().take_fast_path::<pb::TxnRequest>(request)),
-            Some("DeleteRange") => Box::pin(self.clone().take_fast_path::<pb::DeleteRangeRequest>(request)),
+        match path.strip_prefix("/etcdserverpb.") {
+            Some("KV/Put") => Box::pin(self.clone().take_fast_path::<pb::PutRequest>(request)),
+            Some("KV/Range") => Box::pin(self.clone().take_fast_path::<pb::RangeRequest>(request)),
+            Some("KV/Txn") => Box::pin(self.clone().take_fast_path::<pb::TxnRequest>(request)),
+            Some("KV/DeleteRange") => {
+                Box::pin(self.clone().take_fast_path::<pb::DeleteRangeRequest>(request))
+            }
+            Some("Lease/LeaseGrant") => {
+                Box::pin(self.clone().take_fast_path::<pb::LeaseGrantRequest>(request))
+            }
+            Some("Lease/LeaseRevoke") => {
+                Box::pin(self.clone().take_fast_path::<pb::LeaseRevokeRequest>(request))
+            }
+            Some("Lease/LeaseTimeToLive") => {
+                Box::pin(self.clone().take_fast_path::<pb::LeaseTimeToLiveRequest>(request))
+            }
             _ => self.route(request),
         }
     }
@@ -113,7 +123,10 @@ impl PortRouter {
     }
 
     /// Takes the [fast path](super::fast_path) if the call allows it.
-    async fn take_fast_path<C: KvCall>(self, request: Request<RequestBody>) -> Result<Response, Infallible> {
+    async fn take_fast_path<C: UnaryCall>(
+        self,
+        request: Request<RequestBody>,
+    ) -> Result<Response, Infallible> {
         let (mut parts, body) = request.into_parts();
         let Some(connection) = parts.extensions.get::<ConnectionInfo>() else {
             return self.route(Request::from_parts(parts, body)).await;
@@ -127,7 +140,8 @@ impl PortRouter {
             }
         };
         let service = &self.0.service;
-        let counted = service.activity.calls.begin(parts.uri.path()).expect("the methods of KV are counted");
+        let counted =
+            service.activity.calls.begin(parts.uri.path()).expect("the methods of etcd are counted");
         counted.method.received_bytes.fetch_add(call.encoded_len() as u64, Relaxed);
         let needs = needs_of(parts.uri.path(), &parts.headers);
         if !service.availability.is_open_to(needs)

@@ -4,28 +4,24 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use axum::body::Body;
-use axum::extract::{Request, State};
+use axum::extract::Request;
 use axum::middleware::Next;
 use axum::response::Response;
 use futures_util::StreamExt as _;
 use http_body_util::{BodyStream, StreamBody};
 use tonic::Status;
 
+use crate::admission::Admission;
 use crate::admission::connection_info::ConnectionInfo;
-use crate::admission::queues::Queues;
 use crate::admission::stream_limit::StreamHolder;
 use crate::api::frames::failure;
 
 /// Middleware that limits the number of open streams of each gRPC method.
 ///
 /// A stream counts towards the limit until its response ends. Calls of methods without a limit pass through.
-pub(super) async fn limit_streams(
-    State(queues): State<Arc<Queues>>,
-    request: Request,
-    next: Next,
-) -> Response {
+pub(super) async fn limit_streams(admission: Arc<Admission>, request: Request, next: Next) -> Response {
     let path = request.uri().path();
-    let Some(slots) = queues.streams.by_method.get(path) else { return next.run(request).await };
+    let Some(slots) = admission.streams.by_method.get(path) else { return next.run(request).await };
     let flow = request.extensions().get().and_then(ConnectionInfo::client_flow);
     let holder = StreamHolder::new(flow.unwrap_or_default());
     let share = match slots.take(&holder) {

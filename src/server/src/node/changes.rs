@@ -15,7 +15,6 @@ use consensusctl_node::{Handle, NodeError};
 use tokio::sync::{mpsc as async_mpsc, oneshot};
 
 use super::fanout::Fanout;
-use crate::admission::past_reads::PastReads;
 
 /// The maximum number of updates that are published together.
 const MAX_BATCH: usize = 1024;
@@ -25,7 +24,6 @@ const MAX_BATCH: usize = 1024;
 pub(crate) struct Publisher {
     /// Passes changes to the subscribers. A new subscriber is up to date only after a [`sync`](Self::sync).
     pub(crate) fanout: Arc<Fanout>,
-    past_reads: PastReads,
     /// The channel to the task that publishes changes, [`run_hub`]. The sender is weak, so that the task ends when the
     /// apply thread does.
     hub: async_mpsc::WeakUnboundedSender<ToHub>,
@@ -33,26 +31,23 @@ pub(crate) struct Publisher {
 
 impl Publisher {
     pub(crate) fn new(hub: async_mpsc::WeakUnboundedSender<ToHub>) -> Self {
-        Self { fanout: Arc::default(), past_reads: PastReads::of_store(), hub }
+        Self { fanout: Arc::default(), hub }
     }
 
     /// Waits until everything that the store had executed before the call has been published.
     pub(crate) fn sync(&self, node: &Handle<Store>) -> impl Future<Output = Result<(), NodeError>> + use<> {
         let (reply, synced) = oneshot::channel();
         let hub = self.hub.clone();
-        // From the apply thread, so that it follows the updates so far.
-        drop(node.inspect(move |_| hub.upgrade().map(|hub| hub.send(ToHub::Sync(reply)).is_ok())));
+        let fanout = Arc::clone(&self.fanout);
+        // Between two commands, so that it follows the updates so far. If the hub has ended, `reply` is dropped.
+        drop(node.inspect(move |store| {
+            if fanout.through() == store.revision() {
+                let _ = reply.send(());
+            } else if let Some(hub) = hub.upgrade() {
+                let _ = hub.send(ToHub::Sync(reply));
+            }
+        }));
         async move { synced.await.map_err(|_| NodeError::Stopped) }
-    }
-
-    /// Has `read` look into the store, which also has the changes that have left the buffer of recent events.
-    pub(crate) async fn read_past<T: Send + 'static>(
-        &self,
-        node: &Handle<Store>,
-        read: impl FnOnce(&Store) -> T + Send + 'static,
-    ) -> Result<T, NodeError> {
-        let _permit = self.past_reads.acquire().await.map_err(|_| NodeError::Stopped)?;
-        node.scan(move |state| read(state)).await
     }
 }
 

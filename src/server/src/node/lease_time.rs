@@ -16,8 +16,10 @@ use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
 use super::Handle;
-use crate::admission::queues::LEASE_QUESTIONS_PER_ROUND;
-use crate::api::errors::{CallKind, deadline_exceeded, node_error, stopped};
+use crate::api::errors::{CallKind, deadline_exceeded, stopped};
+
+/// The maximum number of leases whose remaining time a node asks its peers for in one batch.
+const LEASE_QUESTIONS_PER_ROUND: usize = 512;
 
 /// When asking peers for a lease's remaining time, how long to wait for more answers after enough have arrived.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(100);
@@ -57,7 +59,7 @@ impl LeaseClocks {
 }
 
 /// Answers a request for the remaining times of leases, by this node's own clock.
-pub(crate) async fn measure_leases(
+pub(crate) fn measure_leases(
     node: &Handle,
     request: &GetLeaseTimeRequest,
 ) -> Result<GetLeaseTimeResponse, Status> {
@@ -66,12 +68,12 @@ pub(crate) async fn measure_leases(
             "a request may name at most {LEASE_QUESTIONS_PER_ROUND} leases"
         )));
     }
-    let mut remaining_ms = Vec::new();
-    for &LeaseRenewal { lease, renewal, ttl } in &request.renewals {
-        let remaining =
-            node.measured_time(Renewal { number: renewal, lease, ttl }).await.map_err(node_error)?;
-        remaining_ms.push(remaining.as_millis() as u64);
-    }
+    let keeper = node.lease_keeper();
+    let now = node.now();
+    let measure = |&LeaseRenewal { lease, renewal, ttl }| {
+        keeper.remaining(Renewal { number: renewal, lease, ttl }, now).as_millis() as u64
+    };
+    let remaining_ms = request.renewals.iter().map(measure).collect();
     Ok(GetLeaseTimeResponse { remaining_ms })
 }
 
@@ -122,7 +124,7 @@ async fn poll(node: &Handle, questions: &[Question]) -> Vec<LeaseTimePoll> {
 
 async fn ask(node: &Handle, id: NodeId, request: &GetLeaseTimeRequest) -> Option<GetLeaseTimeResponse> {
     if id == node.id() {
-        return measure_leases(node, request).await.ok();
+        return measure_leases(node, request).ok();
     }
     node.shared
         .lease_deciders

@@ -27,27 +27,26 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use changes::{Publisher, ToHub};
-use consensusctl_coordination::{Leadership, StoreLimits};
+use consensusctl_coordination::{Leadership, LeaseKeeper, StoreLimits};
 use consensusctl_core::machine::Observer;
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{Decode as _, Digest, Encode as _, Index, NodeId, Proposal, Role, State};
 use consensusctl_engine::Attestation;
 use consensusctl_kv::{
-    Alarm, AlarmKind, ChangeFeed, KvError, MAX_AUTH_BYTES, Maintenance, Payload, Renewal, Reply, Settings,
-    Store,
+    Alarm, AlarmKind, ChangeFeed, Expiry, KvError, MAX_AUTH_BYTES, Maintenance, Payload, Renewal, Reply,
+    Settings, Store,
 };
 use consensusctl_node::{self as node, CLIENT_THREADS, NodeConfig, NodeError, NodeReply, StartError};
 use consensusctl_telemetry::{
     AlarmReport, Journal, Limit, NodeStatus, Recent, RunEnd, Sockets, Usage, Version,
 };
 use lease_time::LeaseClocks;
-use leases::RemainingTime;
 use maintenance::LogGrowth;
 use peers::Peers;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, watch};
 
+use crate::admission::Admission;
 use crate::admission::budget::log_reached;
-use crate::admission::queues::Queues;
 use crate::api::settings::ApiSettings;
 use crate::observe::activity::{Activity, DEFAULT_SLOW_REQUEST};
 use crate::observe::{audit, operation_name};
@@ -115,7 +114,8 @@ impl Node {
         let log_has_grown = Arc::clone(&observer.log_growth.has_grown);
         let data_dir = config.data_dir.clone();
         let replica = node::Node::start_observed::<P>(config, Store::default(), Box::new(observer))?;
-        let (leases, questions) = mpsc::channel(leases::MAX_QUESTIONS);
+        let node = replica.handle();
+        let lease_keeper = LeaseKeeper::new(node.fault_model(), node.grace_period(), Expiry::MAX_VOTES);
         let settings = watch::Sender::new(LocalSettings {
             limits,
             slow_request: DEFAULT_SLOW_REQUEST,
@@ -126,12 +126,12 @@ impl Node {
         let shared = Arc::new(Shared {
             store_status,
             publisher: publisher.clone(),
-            leases,
+            lease_keeper: Mutex::new(lease_keeper),
             lease_clocks: LeaseClocks::start(),
             lease_deciders: Peers::default(),
             settings,
             unusable_files: watch::Sender::default(),
-            queues: watch::Sender::default(),
+            admission: watch::Sender::default(),
             activity,
             leads,
             is_stopping: AtomicBool::default(),
@@ -140,10 +140,10 @@ impl Node {
             sockets: watch::Sender::default(),
             data_dir,
         });
-        let handle = Handle { node: replica.handle(), shared };
+        let handle = Handle { node, shared };
         // Next to the streams that it wakes.
         CLIENT_THREADS.spawn(changes::run_hub(updates, publisher));
-        tokio::spawn(leases::run_leases(handle.clone(), questions));
+        tokio::spawn(leases::run_leases(handle.clone()));
         tokio::spawn(maintenance::run_maintenance(handle.clone(), log_has_grown));
         tokio::spawn(leadership::hand_over_if_unreachable(handle.clone()));
         tokio::spawn(problem_log::observe(handle.clone()));
@@ -260,14 +260,14 @@ pub struct Handle {
 struct Shared {
     store_status: watch::Receiver<StoreStatus>,
     publisher: Publisher,
-    leases: mpsc::Sender<RemainingTime>,
+    lease_keeper: Mutex<LeaseKeeper>,
     lease_clocks: LeaseClocks,
     /// The connections to the nodes that decide when leases end.
     lease_deciders: Peers,
     settings: watch::Sender<LocalSettings>,
     unusable_files: watch::Sender<Option<String>>,
-    /// The queues and limits of the server that serves the node.
-    queues: watch::Sender<Weak<Queues>>,
+    /// The limits of the server that serves the node.
+    admission: watch::Sender<Weak<Admission>>,
     activity: Arc<Activity>,
     /// Whether the node was the leader at its last status.
     leads: Arc<AtomicBool>,
@@ -327,15 +327,15 @@ impl Handle {
         vec![(Limit::Leases, store.leases), (Limit::Users, users)]
     }
 
-    /// Makes the node's status report how much of the limits in `queues` is in use.
-    pub(crate) fn report_usage_of(&self, queues: &Arc<Queues>) {
-        self.shared.queues.send_replace(Arc::downgrade(queues));
+    /// Makes the node's status report how much of the limits in `admission` is in use.
+    pub(crate) fn report_usage_of(&self, admission: &Arc<Admission>) {
+        self.shared.admission.send_replace(Arc::downgrade(admission));
     }
 
     /// How much of each limit is in use, by the limit's name.
     fn usage(&self) -> BTreeMap<String, Usage> {
-        let queues = self.shared.queues.borrow().upgrade();
-        let of_server = queues.into_iter().flat_map(|queues| queues.usage());
+        let admission = self.shared.admission.borrow().upgrade();
+        let of_server = admission.into_iter().flat_map(|admission| admission.usage());
         let all = of_server.chain(self.store_usage());
         all.map(|(limit, usage)| (limit.row().name.to_owned(), usage)).collect()
     }
@@ -358,11 +358,9 @@ impl Handle {
         self.shared.lease_clocks.remaining_time(self, renewal).await
     }
 
-    /// Returns the time left until a lease expires, measured from `renewal` by this node's own clock.
-    async fn measured_time(&self, renewal: Renewal) -> Result<Duration, NodeError> {
-        let (reply, remaining) = oneshot::channel();
-        self.shared.leases.send(RemainingTime { renewal, reply }).await.map_err(|_| NodeError::Stopped)?;
-        remaining.await.map_err(|_| NodeError::Stopped)
+    /// Times the leases by this node's own clock.
+    fn lease_keeper(&self) -> MutexGuard<'_, LeaseKeeper> {
+        self.shared.lease_keeper.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The [status](node::Handle::status) of the node, with that of its store.

@@ -8,8 +8,7 @@ use tonic::Status;
 
 use super::SharedService;
 use super::caller::Caller;
-use crate::admission::fair_queue::Permit;
-use crate::admission::queues::AnsweredBy;
+use crate::admission::work::AnsweredBy;
 use crate::api::deadline::Deadline;
 use crate::api::errors::{store_error, store_error_of};
 use crate::api::flow::Flow;
@@ -70,13 +69,6 @@ impl SharedService {
         }
     }
 
-    /// Waits for a permit to start a detached task for `caller`. Such a task keeps running even if the caller cancels
-    /// its request.
-    pub(crate) async fn detach(&self, caller: &Caller) -> Result<Permit, Status> {
-        let flow = self.flow(caller).await?;
-        Ok(self.queues.detached_tasks.acquire(&flow).await)
-    }
-
     /// Returns the [`Flow`] under which an authenticated caller's requests wait in fair queues; `None` if the requests
     /// skip the queues.
     pub(super) fn flow_of(&self, caller: &Caller, identity: &UserIdentity) -> Option<Flow> {
@@ -112,15 +104,11 @@ impl SharedService {
             return Err(store_error(KvError::PermissionDenied));
         }
         let op = Op::Auth(AuthOp::Check(action));
+        let flow = self.flow_of(caller, &identity);
         let mut verdict = Err(store_error(KvError::PermissionDenied));
         for &freshness in self.upstream.freshness_levels() {
             self.upstream.catch_up(freshness).await?;
-            verdict = self
-                .upstream
-                .store
-                .read_nearest(op.clone(), RequestTicket::unqueued(identity.clone()))
-                .await
-                .map(drop);
+            verdict = self.look_up(flow.as_ref(), &identity, op.clone()).await.map(drop);
             if verdict.is_ok() {
                 break;
             }
@@ -163,7 +151,7 @@ impl SharedService {
     /// Hashing is expensive, so this first checks that `caller` is allowed to set passwords.
     pub(crate) async fn hash_password(&self, caller: &Caller, password: String) -> Result<Password, Status> {
         self.authorize(caller, Action::SetPassword).await?;
-        self.queues.logins.run(caller.flow.as_ref(), hash_password(password), |_| false).await
+        self.admission.logins.run(caller.flow.as_ref(), hash_password(password), |_| false).await
     }
 
     /// Returns a handle with which the upstream (the node's or gateway's backend) can authenticate and authorize

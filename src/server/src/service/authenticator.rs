@@ -25,7 +25,7 @@ use consensusctl_kv::{
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
-use crate::admission::queues::Queues;
+use crate::admission::Admission;
 use crate::api::claim::UserClaim;
 use crate::api::deadline::Deadline;
 use crate::api::errors::{
@@ -50,7 +50,7 @@ type TokenText = Arc<[u8]>;
 /// Checks the passwords and tokens of a port's callers, and caches the results for tokens.
 pub(super) struct Authenticator {
     upstream: Arc<Upstream>,
-    queues: Arc<Queues>,
+    admission: Arc<Admission>,
     tokens: Mutex<Tokens>,
 }
 
@@ -118,8 +118,8 @@ impl Tokens {
 }
 
 impl Authenticator {
-    pub(super) fn new(upstream: Arc<Upstream>, queues: Arc<Queues>) -> Self {
-        Self { upstream, queues, tokens: Mutex::default() }
+    pub(super) fn new(upstream: Arc<Upstream>, admission: Arc<Admission>) -> Self {
+        Self { upstream, admission, tokens: Mutex::default() }
     }
 
     /// The identity of a caller. Refuses a caller without a valid login while auth is enabled.
@@ -238,7 +238,7 @@ impl Authenticator {
             }
             Ok::<_, Status>(verdict)
         };
-        self.queues.logins.run(flow, check, |verdict| matches!(verdict, Ok(TokenStatus::Refuted))).await?
+        self.admission.logins.run(flow, check, |verdict| matches!(verdict, Ok(TokenStatus::Refuted))).await?
     }
 
     /// Whether public facts show that a token has ended. Its key must then not be tested, because the answer is not delayed.
@@ -293,7 +293,7 @@ impl Authenticator {
         let mut tests_imported = false;
         loop {
             self.prepare_challenge(&user.name).await?;
-            let waiting = self.queues.logins.acquire(flow);
+            let waiting = self.admission.logins.acquire(flow);
             let permit = match latest_start {
                 Some(at) => {
                     timeout_at(at, waiting).await.map_err(|_| deadline_exceeded(false, CallKind::Read))?
@@ -354,7 +354,7 @@ impl Authenticator {
             ImportedPasswords::Forward(client) => {
                 let client = client.clone();
                 let forward = async move { client.replace_imported_password(&user).await };
-                return self.queues.logins.run(flow, forward, Result::is_err).await?.map_err(client_error);
+                return self.admission.logins.run(flow, forward, Result::is_err).await?.map_err(client_error);
             }
             ImportedPasswords::Keep => return Ok(()),
         }
@@ -370,7 +370,7 @@ impl Authenticator {
             Ok::<_, Status>(matches!(verdict, TokenStatus::Valid(_)).then_some(password))
         };
         let is_wrong = |password: &Result<_, _>| matches!(password, Ok(None));
-        let Some(password) = self.queues.logins.run(flow, check, is_wrong).await?? else { return Ok(()) };
+        let Some(password) = self.admission.logins.run(flow, check, is_wrong).await?? else { return Ok(()) };
         let command = Command { session: None, op: Op::Auth(AuthOp::SetPassword { name, password }) };
         let root = self.upstream.identities.identity_of_certificate(ROOT.to_owned());
         self.upstream.store.execute(command, RequestTicket::unqueued(root)).await.map(drop)
@@ -397,7 +397,7 @@ impl Authenticator {
             return read.await;
         }
         // Anyone may ask, and a gateway asks the cluster each time.
-        self.queues.logins.run(flow, read, |_| false).await?
+        self.admission.logins.run(flow, read, |_| false).await?
     }
 
     /// Waits until the nearest state has the challenge for the user `name`.

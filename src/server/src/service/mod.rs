@@ -24,8 +24,8 @@ use caller::Caller;
 use tonic::Request;
 use tonic::metadata::MetadataMap;
 
+use crate::admission::Admission;
 use crate::admission::connection_info::ConnectionInfo;
-use crate::admission::queues::Queues;
 use crate::api::settings::ApiSettings;
 use crate::observe::activity::Activity;
 use crate::upstream::Upstream;
@@ -33,7 +33,7 @@ use crate::upstream::Upstream;
 /// Authenticates, queues and executes requests for all gRPC services of a server.
 pub(crate) struct SharedService {
     pub(crate) upstream: Arc<Upstream>,
-    pub(crate) queues: Arc<Queues>,
+    pub(crate) admission: Arc<Admission>,
     pub(crate) settings: ApiSettings,
     pub(crate) activity: Arc<Activity>,
     pub(crate) availability: AvailabilityMonitor,
@@ -44,13 +44,13 @@ impl SharedService {
     /// Creates the service of a server, and starts to monitor its availability. Must be called within a tokio runtime.
     pub(crate) fn start(
         upstream: Arc<Upstream>,
-        queues: Arc<Queues>,
+        admission: Arc<Admission>,
         settings: ApiSettings,
         activity: Arc<Activity>,
     ) -> Arc<Self> {
         let availability = AvailabilityMonitor::start(Arc::clone(&upstream));
-        let authenticator = Arc::new(Authenticator::new(Arc::clone(&upstream), Arc::clone(&queues)));
-        Arc::new(Self { upstream, queues, settings, activity, availability, authenticator })
+        let authenticator = Arc::new(Authenticator::new(Arc::clone(&upstream), Arc::clone(&admission)));
+        Arc::new(Self { upstream, admission, settings, activity, availability, authenticator })
     }
 
     /// The caller of a gRPC request.

@@ -12,12 +12,13 @@ use consensusctl_kv::{
     TxnRequest, UNCOUNTED, count_request, expensive_work, validate,
 };
 use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use tonic::Status;
 
 use super::SharedService;
 use super::caller::Caller;
 use crate::admission::fair_queue::Permit;
-use crate::admission::queues::AnsweredBy;
+use crate::admission::work::{AnsweredBy, Lane};
 use crate::api::claim::UserClaim;
 use crate::api::errors::{ExecuteResult, store_error};
 use crate::api::flow::Flow;
@@ -31,13 +32,23 @@ impl SharedService {
     pub(crate) async fn execute(&self, caller: &Caller, command: Command, bytes: usize) -> ExecuteResult {
         let _held = caller.hold_decoded(&command.op);
         let ticket = self.admit(caller, &command.op, bytes, AnsweredBy::Cluster).await?;
+        self.submit(caller, command, ticket)?.await
+    }
+
+    /// Returns the execution of a command that was [admitted](Self::admit) with `ticket`.
+    pub(crate) fn submit(
+        &self,
+        caller: &Caller,
+        command: Command,
+        ticket: RequestTicket,
+    ) -> Result<BoxFuture<'_, ExecuteResult>, Status> {
         if ticket.identity.is_read_only {
             return Err(store_error(KvError::PermissionDenied));
         }
         if let Some(what) = command.op.administration() {
             audit::requested(&what, &self.describe(caller));
         }
-        self.upstream.store.execute(command, ticket).await
+        Ok(self.upstream.store.execute(command, ticket))
     }
 
     /// Reads linearizably. `op` must not write.
@@ -76,8 +87,8 @@ impl SharedService {
         self.upstream.store.read_nearest(op, ticket).await
     }
 
-    /// Authenticates the caller, validates their operation, and waits in the fair queue.
-    pub(super) async fn admit(
+    /// Authenticates the caller, validates their operation, and waits for its turn.
+    pub(crate) async fn admit(
         &self,
         caller: &Caller,
         op: &Op,
@@ -95,7 +106,26 @@ impl SharedService {
         Ok(RequestTicket { identity, bytes, permit })
     }
 
-    /// Waits in the fair queues.
+    /// Reads the nearest state for the server's own purposes, in a caller's name and turn. `op` must be cheap.
+    pub(super) async fn look_up(
+        &self,
+        flow: Option<&Flow>,
+        identity: &UserIdentity,
+        op: Op,
+    ) -> ExecuteResult {
+        let lane = if self.upstream.replica.is_some() { Lane::Lookups } else { Lane::Requests };
+        let permit = match flow {
+            Some(flow) => Some(Arc::new(self.admission.work.admit(lane, flow, 0, 0).await)),
+            None => None,
+        };
+        self.upstream
+            .store
+            .read_nearest(op, RequestTicket { identity: identity.clone(), bytes: 0, permit })
+            .await
+    }
+
+    /// Waits in the lane for `op`. Its ranges are assumed to be large, unless the lane has no room for that weight. Their
+    /// keys are then counted first.
     ///
     /// Unanswered commands keep their permits until a shared read succeeds. So a request that needs the cluster fails
     /// when such a read fails. Otherwise, the request would wait for as long as there is no quorum.
@@ -107,12 +137,20 @@ impl SharedService {
         bytes: usize,
         answered_by: AnsweredBy,
     ) -> Result<Permit, Status> {
+        let work = &self.admission.work;
+        let wait = |units: Option<usize>| {
+            work.admit(work.lane_of(op, units.is_some(), answered_by), flow, units.unwrap_or(0), bytes)
+        };
         let admission = async {
-            let work = match expensive_work(op, UNCOUNTED) {
-                Some(units) => Box::pin(self.wait_for_work(flow, identity, op, units, answered_by)).await,
-                None => None,
-            };
-            self.queues.admit(flow, work, bytes, answered_by).await
+            let mut units = expensive_work(op, UNCOUNTED);
+            if units.is_some() {
+                if let Some(permit) = wait(units).now_or_never() {
+                    return permit;
+                }
+                let keys = Box::pin(self.keys_in_ranges(flow, identity, op)).await;
+                units = expensive_work(op, keys.unwrap_or(UNCOUNTED));
+            }
+            wait(units).await
         };
         let failure = async { Box::pin(self.upstream.read_points.next_failure()).await };
         tokio::select! {
@@ -122,41 +160,15 @@ impl SharedService {
         }
     }
 
-    /// Waits until the store may take on `op`, which weighs `units` if its ranges are large.
-    ///
-    /// If the queue has no room for that weight, the keys are counted first. Returns `None` if the operation then turns
-    /// out to be cheap.
-    async fn wait_for_work(
-        &self,
-        flow: &Flow,
-        identity: &UserIdentity,
-        op: &Op,
-        units: usize,
-        answered_by: AnsweredBy,
-    ) -> Option<Box<Permit>> {
-        let queue = self.queues.work_queue(op, answered_by);
-        if let Some(permit) = queue.acquire_many(flow, units).now_or_never() {
-            return Some(Box::new(permit));
-        }
-        let keys = self.keys_in_ranges(flow, identity, op).await.unwrap_or(UNCOUNTED);
-        let units = expensive_work(op, keys)?;
-        Some(Box::new(queue.acquire_many(flow, units).await))
-    }
-
     /// Counts the keys in the ranges of `op`. Returns `None` if a count would not help, or if it fails.
     ///
     /// The count is made in the caller's name. Otherwise, the wait would reveal the size of a range that the caller may
     /// not read.
     async fn keys_in_ranges(&self, flow: &Flow, identity: &UserIdentity, op: &Op) -> Option<usize> {
         let count = count_request(op)?;
-        let bytes = count.key.len() + count.range_end.len();
-        let has_own_state = self.upstream.replica.is_some();
-        let answered_by = if has_own_state { AnsweredBy::OwnState } else { AnsweredBy::Cluster };
-        let permit = self.queues.admit(flow, None, bytes, answered_by).await;
-        let ticket = RequestTicket { identity: identity.clone(), bytes, permit: Some(Arc::new(permit)) };
         // A BFT client would turn a plain range into a read of a fixed revision, which is expensive.
         let txn = TxnRequest { success: vec![TxnOp::Range(count)], ..TxnRequest::default() };
-        let Ok((Response::Txn(txn), _)) = self.upstream.store.read_nearest(Op::Txn(txn), ticket).await else {
+        let Ok((Response::Txn(txn), _)) = self.look_up(Some(flow), identity, Op::Txn(txn)).await else {
             return None;
         };
         let [TxnOpResponse::Range(range)] = &txn.responses[..] else { return None };

@@ -6,6 +6,7 @@ use futures_util::future::BoxFuture;
 use tonic::Status;
 
 use crate::admission::connection_slots::ConnectionMemory;
+use crate::api::flow::Flow;
 use crate::node::fanout::Subscriber;
 
 /// A future that reads past changes of the store for a watch. The inner error ends only that watch.
@@ -23,7 +24,7 @@ pub(crate) trait ChangeSource: Send + Sync {
     /// about.
     fn sync(&self, subscriber: &Subscriber) -> Synced;
 
-    /// Reads changes that a subscriber has missed. A source that must copy a large revision first reserves room for it in
-    /// the `memory` of the subscriber's connection.
-    fn past_changes(&self, read: CatchUpRead, memory: Option<ConnectionMemory>) -> PastChanges;
+    /// Reads changes that a subscriber has missed, in the turn of its `flow`. A source that must copy a large revision
+    /// first reserves room for it in the `memory` of the subscriber's connection.
+    fn past_changes(&self, read: CatchUpRead, flow: Flow, memory: Option<ConnectionMemory>) -> PastChanges;
 }

@@ -12,7 +12,7 @@ use consensusctl_core::{Digest, FaultModel, Sha256};
 use consensusctl_engine::{Backup, BackupOrigin, backup_parts};
 use consensusctl_kv::{Store, StoredPassword};
 use tokio::runtime;
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedMutexGuard, mpsc};
 use tokio::task::spawn_blocking;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
@@ -94,11 +94,13 @@ fn send_as_etcd(store: &Store, origin: &BackupOrigin, sink: &mut SnapshotSink) -
 
 /// Downloads a snapshot from the cluster, and streams it to a gateway's caller.
 ///
-/// The snapshot is buffered in a temporary file, so that it can be verified before any of it is sent.
+/// The snapshot is buffered in a temporary file, so that it can be verified before any of it is sent. `turn` is
+/// held until the file is complete.
 pub(super) async fn relay(
     client: &Client,
     cluster_id: u64,
     permit: Share,
+    turn: OwnedMutexGuard<()>,
 ) -> Result<SnapshotResponses, Status> {
     let cluster = client.maintenance().await.map_err(client_error)?;
     let size = cluster.sizes().await.map(|[size, _]| size.unsigned_abs());
@@ -114,6 +116,7 @@ pub(super) async fn relay(
             let max_bytes = size.saturating_mul(2).saturating_add(MAX_BESIDES_KEYS);
             file = source.map_err(client_error).and_then(|it| fetch(sink, it, cluster_id, max_bytes));
         }
+        drop(turn);
         let mut file = file?;
         sink.remaining = file.metadata()?.len();
         file.rewind()?;

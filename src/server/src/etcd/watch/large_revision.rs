@@ -13,6 +13,7 @@ use consensusctl_kv::{RevisionPart, WatchLimits, WatchRequest};
 use tonic::Status;
 
 use super::encoding::{PART_BYTES, append_event, begin_message, event_bytes};
+use crate::api::flow::Flow;
 use crate::upstream::node::NodeUpstream;
 
 /// How many bytes of changes are measured in one read of the store. They are not copied.
@@ -24,6 +25,7 @@ const MAX_MESSAGE_BYTES: usize = i32::MAX as usize;
 /// A revision that is being sent to one watch.
 pub(super) struct LargeRevision {
     replica: Arc<NodeUpstream>,
+    flow: Flow,
     request: WatchRequest,
     revision: i64,
     /// The fields of each message, apart from its events.
@@ -41,12 +43,14 @@ pub(super) struct LargeRevision {
 impl LargeRevision {
     pub(super) fn new(
         replica: Arc<NodeUpstream>,
+        flow: Flow,
         request: WatchRequest,
         revision: i64,
         head: pb::WatchResponse,
     ) -> Self {
         Self {
             replica,
+            flow,
             request,
             revision,
             head,
@@ -125,7 +129,7 @@ impl LargeRevision {
         max_bytes: usize,
     ) -> Result<(Vec<(u32, Event)>, Option<u32>), Status> {
         let keys = self.request.keys.clone();
-        let part = self.replica.revision_part(keys, self.revision, position, max_bytes).await?;
+        let part = self.replica.revision_part(&self.flow, keys, self.revision, position, max_bytes).await?;
         let RevisionPart { changes, next } = part.map_err(|_| overtaken())?;
         let selected = changes.iter().filter(|(_, change)| self.request.selects(change));
         let events = selected.map(|(position, change)| (*position, to_event(change, self.request.prev_kv)));

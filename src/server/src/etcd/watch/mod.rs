@@ -106,7 +106,7 @@ impl WatchService {
             return Ok(once(refuse(requests, header, why)).chain(linger()).boxed());
         }
         let holder = StreamHolder::new(self.service.flow(&caller).await?);
-        let permit = self.service.queues.streams.watches.take(&holder)?;
+        let permit = self.service.admission.streams.watches.take(&holder)?;
         let subscription = Subscription::start(&self.service.upstream).await?;
         let session = WatchSession {
             stream: WatchLoop::new(WatchLimits::default(), &subscription.look().0),
@@ -270,8 +270,9 @@ impl WatchSession {
             WatchResponseKind::LargeRevision(request) => {
                 let replica =
                     self.service.upstream.replica.clone().expect("only a store names a large revision");
+                let flow = self.holder.flow().clone();
                 self.large_revision =
-                    Some(Box::new(LargeRevision::new(replica, request, response.revision, head)));
+                    Some(Box::new(LargeRevision::new(replica, flow, request, response.revision, head)));
             }
             WatchResponseKind::Compacted(_) | WatchResponseKind::Failed(_) => {
                 self.permits.remove(&response.id);
@@ -337,7 +338,8 @@ impl WatchSession {
     /// Starts to read the changes that a watch lacks.
     fn read_past(&mut self, read: CatchUpRead) {
         let memory = self.caller.memory();
-        let reading = self.service.upstream.changes.past_changes(read, memory.clone());
+        let flow = self.holder.flow().clone();
+        let reading = self.service.upstream.changes.past_changes(read, flow, memory.clone());
         self.past.spawn(async move {
             let missed = reading.await?;
             let bytes = match &missed {
@@ -432,7 +434,7 @@ impl WatchSession {
         let keys = self.subscription.follow(request.keys.clone());
         let events = self.events();
         let bytes = WATCH_BYTES + request.keys.key.len() + request.keys.range_end.len();
-        let Some(permit) = self.service.queues.streams.watch_memory.take(&self.holder, bytes) else {
+        let Some(permit) = self.service.admission.streams.watch_memory.take(&self.holder, bytes) else {
             return self.stream.watches.refuse(WatchError::NoMemory, &events);
         };
         if let Some(id) = self.stream.watches.create(request, &events) {

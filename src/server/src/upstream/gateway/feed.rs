@@ -10,16 +10,17 @@ use std::time::Duration;
 
 use consensusctl_client::{Client, WatchEnd, WatchScope};
 use consensusctl_kv::{
-    Action, AuthOp, AuthResult, CatchUpRead, Change, Changes, KeyRange, KvError, MissedChanges, Update,
-    WATCH_RESPONSE_BYTES,
+    Action, AuthOp, AuthResult, CatchUpRead, Change, Changes, KeyRange, KvError, MissedChanges, SCAN_UNITS,
+    Update, WATCH_RESPONSE_BYTES,
 };
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
 use crate::admission::connection_slots::{ConnectionMemory, ConnectionSlots};
-use crate::admission::past_reads::PastReads;
-use crate::api::errors::{CallKind, client_error, deadline_exceeded, stopped, store_error_of};
+use crate::admission::work::{Lane, Work};
+use crate::api::errors::{CallKind, client_error, deadline_exceeded, store_error_of};
+use crate::api::flow::Flow;
 use crate::node::fanout::{Fanout, Subscriber};
 use crate::upstream::changes::{PastChanges, Synced};
 
@@ -32,6 +33,9 @@ const FEED_BYTES: usize = 4 << 20;
 
 /// The size of the largest revision that a read of past changes takes without a reservation, in bytes.
 const UNRESERVED_BYTES: usize = 512 << 10;
+
+/// The weight of a read of past changes, which occupies a stream on every replica.
+const PAST_READ_UNITS: usize = 4 * SCAN_UNITS;
 
 /// By which factor a read of past changes raises its limit after a revision has exceeded it.
 const LIMIT_GROWTH: usize = 8;
@@ -47,7 +51,7 @@ const LOGIN_RETRIES: u32 = 50;
 pub(crate) struct Feed {
     client: Client,
     publisher: Arc<Fanout>,
-    past_reads: PastReads,
+    work: Work,
     /// Whether each change is received from several replicas.
     is_byzantine: bool,
     /// Whether a task is publishing changes.
@@ -55,9 +59,8 @@ pub(crate) struct Feed {
 }
 
 impl Feed {
-    pub(crate) fn new(client: Client, is_byzantine: bool) -> Self {
-        let past_reads = PastReads::of_cluster();
-        Self { client, publisher: Arc::default(), past_reads, is_byzantine, is_running: Arc::default() }
+    pub(crate) fn new(client: Client, work: Work, is_byzantine: bool) -> Self {
+        Self { client, publisher: Arc::default(), work, is_byzantine, is_running: Arc::default() }
     }
 
     /// Adds a subscriber. The subscriber is up to date only after a [`sync`](Self::sync).
@@ -145,15 +148,20 @@ impl Feed {
 
     /// Reads the changes that a watch has missed, up to those that the feed has published. Stops earlier if the changes
     /// fill a watch response. A large revision is read only after room was reserved for it in `memory`.
-    pub(crate) fn past(&self, read: CatchUpRead, memory: Option<ConnectionMemory>) -> PastChanges {
+    pub(crate) fn past(
+        &self,
+        read: CatchUpRead,
+        flow: Flow,
+        memory: Option<ConnectionMemory>,
+    ) -> PastChanges {
         let feed = self.clone();
         let until = self.publisher.through();
         Box::pin(async move {
             let CatchUpRead { keys, from, prev_kv } = read;
             let read_up_to = async |max_revision_bytes| {
-                let _permit = feed.past_reads.acquire().await.map_err(|_| stopped())?;
+                let _permit = feed.work.admit(Lane::LocalScans, &flow, PAST_READ_UNITS, 0).await;
                 let scope = WatchScope { keys: keys.clone(), prev_kv, max_revision_bytes };
-                Ok(read_past(&feed.client, scope, from, until).await.map(MissedChanges::Changes))
+                Ok::<_, Status>(read_past(&feed.client, scope, from, until).await.map(MissedChanges::Changes))
             };
             let mut limit = UNRESERVED_BYTES;
             let mut past = read_up_to(limit).await;

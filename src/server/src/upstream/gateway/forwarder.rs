@@ -14,7 +14,6 @@ use consensusctl_telemetry::Histogram;
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::admission::queues::Queues;
 use crate::api::errors::{ExecuteResult, client_error, store_error};
 use crate::api::settings::ApiSettings;
 use crate::upstream::identities::UserIdentity;
@@ -72,17 +71,16 @@ pub(crate) async fn follow_members(watcher: Client, cluster_id: u64) -> Infallib
     }
 }
 
-/// Passes requests to the cluster, within the limit of concurrent calls.
+/// Passes requests to the cluster.
 pub(super) struct Forwarder {
     pub(super) config: GatewayConfig,
-    queues: Arc<Queues>,
     /// How long the cluster took to answer commands.
     pub(super) requests: Histogram,
 }
 
 impl Forwarder {
-    pub(super) fn new(config: GatewayConfig, queues: Arc<Queues>) -> Self {
-        Self { config, queues, requests: Histogram::default() }
+    pub(super) fn new(config: GatewayConfig) -> Self {
+        Self { config, requests: Histogram::default() }
     }
 
     /// Returns the client that forwards requests for `identity`: its own client if it has one, or else the gateway's.
@@ -91,18 +89,12 @@ impl Forwarder {
     }
 
     /// Reads linearizably. `op` must not write.
-    pub(super) async fn read(&self, identity: &UserIdentity, op: Op, bytes: usize) -> ExecuteResult {
-        self.execute(identity, Command { session: None, op }, bytes).await
+    pub(super) async fn read(&self, identity: &UserIdentity, op: Op) -> ExecuteResult {
+        self.execute(identity, Command { session: None, op }).await
     }
 
-    /// Executes a command on the cluster. `bytes` is the size of the request.
-    pub(super) async fn execute(
-        &self,
-        identity: &UserIdentity,
-        command: Command,
-        bytes: usize,
-    ) -> ExecuteResult {
-        let _permit = self.queues.forwarded.acquire(bytes).await;
+    /// Executes a command on the cluster.
+    pub(super) async fn execute(&self, identity: &UserIdentity, command: Command) -> ExecuteResult {
         let began = Instant::now();
         // Each scrape of the metrics causes a shared read, which must not count as a request.
         let counts = command.op != Op::Auth(AuthOp::Status);
@@ -139,7 +131,6 @@ impl Forwarder {
         identity: &UserIdentity,
         renewal: Renewal,
     ) -> Result<Duration, Status> {
-        let _permit = self.queues.forwarded.try_acquire(0)?;
         self.client_for(identity).remaining_time(renewal).await.map_err(client_error)
     }
 
@@ -174,7 +165,7 @@ impl Forwarder {
 #[tonic::async_trait]
 impl ReadPointSource for Forwarder {
     async fn read_anonymously(&self, op: Op) -> ExecuteResult {
-        self.read(&UserIdentity::default(), op, 0).await
+        self.read(&UserIdentity::default(), op).await
     }
 }
 
@@ -185,8 +176,6 @@ mod tests {
     use tonic::Code;
 
     use super::*;
-    use crate::admission::forwarded::{MAX_UNITS, UNIT_BYTES};
-    use crate::admission::queues::MAX_EXECUTING;
 
     /// A gateway to a cluster that is not running.
     async fn gateway() -> Forwarder {
@@ -201,7 +190,7 @@ mod tests {
             id: NodeId(1002),
             settings: ApiSettings::default(),
         };
-        Forwarder::new(config, Arc::new(Queues::new(MAX_EXECUTING)))
+        Forwarder::new(config)
     }
 
     async fn read(gateway: &Forwarder) -> Status {
@@ -210,20 +199,6 @@ mod tests {
 
     fn outcome(status: &Status) -> &str {
         status.metadata().get(OUTCOME).unwrap().to_str().unwrap()
-    }
-
-    #[tokio::test]
-    async fn calls_in_progress_are_bounded_by_number_and_by_bytes() {
-        let gateway = gateway().await;
-        let large = gateway.queues.forwarded.try_acquire(MAX_UNITS / 2 * UNIT_BYTES).unwrap();
-        let short: Vec<_> = std::iter::from_fn(|| gateway.queues.forwarded.try_acquire(100).ok()).collect();
-        assert_eq!(short.len(), MAX_UNITS / 2 - 1);
-        assert!(futures_util::FutureExt::now_or_never(read(&gateway)).is_none());
-        let refused = gateway.queues.forwarded.try_acquire(0).unwrap_err();
-        assert_eq!((refused.code(), outcome(&refused)), (Code::ResourceExhausted, "never-executed"));
-        assert_eq!(refused.message(), "etcdserver: too many requests");
-        drop(large);
-        assert!(gateway.queues.forwarded.try_acquire(100).is_ok());
     }
 
     #[tokio::test]

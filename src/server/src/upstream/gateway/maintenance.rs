@@ -1,15 +1,18 @@
 //! [`GatewayMaintenance`]: maintenance through a client of the cluster.
 
+use std::sync::Arc;
+
 use consensusctl_client::proto::pb::etcdserverpb as pb;
 use consensusctl_client::{Client, MemberRequest};
 use consensusctl_core::{Digest, NodeId};
 use tonic::Status;
 
+use super::GatewayUpstream;
 use crate::admission::fair_queue::Permit;
 use crate::admission::stream_limit::Share;
 use crate::api::errors::{bad_transferee, client_error};
 use crate::upstream::maintenance::{HashScope, MaintenanceOps};
-use crate::upstream::reports::Reporting;
+use crate::upstream::reports::Reporting as _;
 use crate::upstream::snapshot;
 use crate::upstream::snapshot::SnapshotResponses;
 
@@ -17,7 +20,7 @@ use crate::upstream::snapshot::SnapshotResponses;
 pub(super) struct GatewayMaintenance<'a> {
     /// The client that acts for the caller.
     pub(super) client: Client,
-    pub(super) upstream: &'a dyn Reporting,
+    pub(super) upstream: &'a GatewayUpstream,
 }
 
 #[tonic::async_trait]
@@ -36,7 +39,8 @@ impl MaintenanceOps for GatewayMaintenance<'_> {
     }
 
     async fn snapshot(&self, _pinned: Option<Digest>, slot: Share) -> Result<SnapshotResponses, Status> {
-        snapshot::relay(&self.client, self.upstream.stream_header().cluster_id, slot).await
+        let turn = Arc::clone(&self.upstream.downloading).lock_owned().await;
+        snapshot::relay(&self.client, self.upstream.stream_header().cluster_id, slot, turn).await
     }
 
     async fn move_leader(&self, to: NodeId) -> Result<(), Status> {

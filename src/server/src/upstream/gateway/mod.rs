@@ -35,6 +35,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{StreamExt as _, unfold};
 use maintenance::GatewayMaintenance;
 use observer::GatewayObserver;
+use tokio::sync::Mutex;
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
@@ -47,9 +48,10 @@ use super::no_space::SpaceAlarm;
 use super::read_points::ReadPoints;
 use super::reports::Reporting;
 use super::store::{CallerAccess, RequestTicket, StoreAccess};
+use crate::admission::Admission;
 use crate::admission::connection_slots::ConnectionMemory;
-use crate::admission::queues::Queues;
 use crate::api::errors::{ExecuteResult, client_error, store_error_of};
+use crate::api::flow::Flow;
 use crate::node::alarm_report;
 use crate::node::fanout::Subscriber;
 use crate::observe::exposition::Metrics;
@@ -68,23 +70,30 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The [`Upstream`] of a gateway, which reaches the store as a client of the cluster.
 pub(crate) struct GatewayUpstream {
     forwarder: Arc<Forwarder>,
-    queues: Arc<Queues>,
+    admission: Arc<Admission>,
     feed: Feed,
     read_points: Arc<ReadPoints>,
     space_alarm: SpaceAlarm,
+    /// Held while a snapshot is downloaded. BFT replicas keep one state for each user, which the next download replaces.
+    downloading: Arc<Mutex<()>>,
 }
 
 impl GatewayUpstream {
     /// Creates the upstream of a gateway, and starts the task behind its [`ReadPoints`]. Must be called within a tokio
     /// runtime.
-    pub(crate) fn start(config: GatewayConfig, queues: Arc<Queues>) -> Upstream {
+    pub(crate) fn start(config: GatewayConfig, admission: Arc<Admission>) -> Upstream {
         let cluster_id = config.cluster_id;
-        let feed = Feed::new(config.watcher.clone(), config.orders_reads());
-        let forwarder = Arc::new(Forwarder::new(config, Arc::clone(&queues)));
+        let feed = Feed::new(config.watcher.clone(), admission.work.clone(), config.orders_reads());
+        let forwarder = Arc::new(Forwarder::new(config));
         let read_points = ReadPoints::start(forwarder.clone());
-        let space_alarm = SpaceAlarm::default();
-        let this =
-            Arc::new(Self { forwarder, queues, feed, read_points: Arc::clone(&read_points), space_alarm });
+        let this = Arc::new(Self {
+            forwarder,
+            admission,
+            feed,
+            read_points: Arc::clone(&read_points),
+            space_alarm: SpaceAlarm::default(),
+            downloading: Arc::default(),
+        });
         Upstream {
             name: "gateway".to_owned(),
             cluster_id,
@@ -100,7 +109,7 @@ impl GatewayUpstream {
     /// Passes an admitted command to the cluster. Under BFT, a read may enter the log, too.
     async fn forward(&self, command: Command, ticket: RequestTicket) -> ExecuteResult {
         let guard = self.read_points.guard(&command.op, ticket.permit.as_ref());
-        let answer = self.forwarder.execute(&ticket.identity, command, ticket.bytes).await;
+        let answer = self.forwarder.execute(&ticket.identity, command).await;
         guard.on_answer(&answer);
         answer
     }
@@ -126,7 +135,7 @@ impl GatewayUpstream {
     ) -> ExecuteResult {
         let flow = caller.flow().await?;
         let op = Op::Range(range.clone());
-        let reserve = || self.queues.fetches.acquire_many(&flow, result_bytes);
+        let reserve = || self.admission.fetches.acquire_many(&flow, result_bytes);
         let _reservation = if let Some(reservation) = reserve().now_or_never() {
             reservation
         } else {
@@ -152,7 +161,7 @@ impl GatewayUpstream {
 impl StoreAccess for GatewayUpstream {
     async fn execute(&self, command: Command, ticket: RequestTicket) -> ExecuteResult {
         if ticket.bytes >= LARGE_WRITE_BYTES && self.space_alarm.concerns(&command.op) {
-            self.space_alarm.check(|op| self.forwarder.read(&ticket.identity, op, 0)).await?;
+            self.space_alarm.check(|op| self.forwarder.read(&ticket.identity, op)).await?;
         }
         let answer = self.forward(command, ticket).await;
         answer.inspect_err(|status| self.space_alarm.on_refusal(status))
@@ -222,8 +231,8 @@ impl ChangeSource for GatewayUpstream {
         self.feed.sync(subscriber.progress(), self.needs_login())
     }
 
-    fn past_changes(&self, read: CatchUpRead, memory: Option<ConnectionMemory>) -> PastChanges {
-        self.feed.past(read, memory)
+    fn past_changes(&self, read: CatchUpRead, flow: Flow, memory: Option<ConnectionMemory>) -> PastChanges {
+        self.feed.past(read, flow, memory)
     }
 }
 

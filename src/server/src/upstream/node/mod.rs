@@ -17,6 +17,7 @@ use consensusctl_kv::{
     Action, Alarm, AlarmKind, CatchUpRead, Command, Compacted, Credential, KeyRange, Op, Payload, Renewal,
     RevisionPart, Store, WATCH_RESPONSE_BYTES,
 };
+use consensusctl_node::CLIENT_THREADS;
 use consensusctl_telemetry::{Limit, Usage};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
@@ -32,8 +33,9 @@ use super::read_points::{ReadPointSource, ReadPoints};
 use super::store::{CallerAccess, RequestTicket, StoreAccess};
 use crate::admission::connection_slots::ConnectionMemory;
 use crate::admission::fair_queue::Permit;
-use crate::admission::queues::Queues;
+use crate::admission::work::{JOB_UNITS, Lane, Work};
 use crate::api::errors::{ExecuteResult, node_error};
+use crate::api::flow::Flow;
 use crate::node::Handle;
 use crate::node::fanout::Subscriber;
 use crate::node::renewals::{is_renewal, renew_at_leader};
@@ -44,21 +46,21 @@ const START_POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// The [`Upstream`] of a node, which serves requests through the node's own replica.
 pub(crate) struct NodeUpstream {
     node: Handle,
-    queues: Arc<Queues>,
+    work: Work,
     read_points: Arc<ReadPoints>,
     space_alarm: SpaceAlarm,
 }
 
 impl NodeUpstream {
     /// Creates an upstream that serves requests from the local `node`.
-    ///
-    /// Must be called within a tokio runtime, because it spawns a background task for [`ReadPoints`].
-    pub(crate) fn start(node: Handle, queues: Arc<Queues>) -> Upstream {
+    pub(crate) fn start(node: Handle, work: Work) -> Upstream {
+        // The task of the read points runs next to the calls that wait for it.
+        let _on_client_threads = CLIENT_THREADS.enter();
         let read_points = ReadPoints::start(Arc::new(node.clone()));
         let name = format!("node {}", node.id());
         let cluster_id = node.cluster_id();
         let space_alarm = SpaceAlarm::default();
-        let this = Arc::new(Self { node, queues, read_points: Arc::clone(&read_points), space_alarm });
+        let this = Arc::new(Self { node, work, read_points: Arc::clone(&read_points), space_alarm });
         Upstream {
             name,
             cluster_id,
@@ -168,14 +170,27 @@ impl NodeUpstream {
     /// Reads a part of a revision: see [`Store::revision_part`].
     pub(crate) async fn revision_part(
         &self,
+        flow: &Flow,
         keys: KeyRange,
         revision: i64,
         position: u32,
         max_bytes: usize,
     ) -> Result<Result<RevisionPart, Compacted>, Status> {
         let read = move |store: &Store| store.revision_part(&keys, revision, position, max_bytes);
-        self.node.publisher().read_past(&self.node, read).await.map_err(node_error)
+        read_past(&self.node, &self.work, flow, read).await
     }
+}
+
+/// Has `read` look into the store, which also has the changes that have left the buffer of recent events.
+async fn read_past<T: Send + 'static>(
+    node: &Handle,
+    work: &Work,
+    flow: &Flow,
+    read: impl FnOnce(&Store) -> T + Send + 'static,
+) -> Result<T, Status> {
+    // Only a few at a time, because linearizable reads of ranges wait behind them on the query thread.
+    let _permit = work.admit(Lane::LocalScans, flow, JOB_UNITS, 0).await;
+    node.scan(move |state| read(state)).await.map_err(node_error)
 }
 
 #[tonic::async_trait]
@@ -225,9 +240,7 @@ impl StoreAccess for NodeUpstream {
         None
     }
 
-    async fn remaining_time(&self, caller: &dyn CallerAccess, renewal: Renewal) -> Result<Duration, Status> {
-        let flow = caller.flow().await?;
-        let _place = self.queues.lease_questions.acquire(&flow).await;
+    async fn remaining_time(&self, _caller: &dyn CallerAccess, renewal: Renewal) -> Result<Duration, Status> {
         self.node.remaining_time(renewal).await
     }
 }
@@ -274,12 +287,12 @@ impl ChangeSource for NodeUpstream {
         Box::pin(async { synced.await.map_err(node_error) })
     }
 
-    fn past_changes(&self, read: CatchUpRead, _memory: Option<ConnectionMemory>) -> PastChanges {
+    fn past_changes(&self, read: CatchUpRead, flow: Flow, _memory: Option<ConnectionMemory>) -> PastChanges {
+        let work = self.work.clone();
         let node = self.node.clone();
         Box::pin(async move {
             let read = move |store: &Store| store.missed_changes(&read, WATCH_RESPONSE_BYTES);
-            let changes = node.publisher().read_past(&node, read).await;
-            Ok(changes.map_err(node_error)?.map_err(Into::into))
+            Ok(read_past(&node, &work, &flow, read).await?.map_err(Into::into))
         })
     }
 }
