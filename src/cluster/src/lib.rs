@@ -89,6 +89,7 @@ mod supervisor;
 pub use backup::attestation::{check_attestation, collect_attestation};
 pub use backup::bump::RevisionBump;
 pub use backup::first_starts::FirstStarts;
+pub use backup::intent::RestoreIntent;
 pub use backup::{RestoreTarget, read_backup, read_unverified_backup, restore, salvage};
 pub use connector::Connector;
 pub use consensusctl_coordination::DesiredMembers;

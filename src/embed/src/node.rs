@@ -219,6 +219,11 @@ async fn quarantine(handle: Handle<Replicated>) -> String {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let Ok(status) = handle.status(false).await else { continue };
+        // Such a node also differs from its peers, but through no fault of `apply`.
+        if status.replica.lost.is_some_and(|lost| lost.is_executed) {
+            return "the other members have lost acknowledged commands, and this node has the last copy: keep its directory"
+                .to_owned();
+        }
         if let Some(divergence) = status.divergence.filter(|divergence| divergence.is_certain) {
             // The peers need this node's last results to find out whether they are wrong, too.
             tokio::time::sleep(2 * CHECK_INTERVAL).await;
@@ -230,11 +235,6 @@ async fn quarantine(handle: Handle<Replicated>) -> String {
         let why = match status.quarantine {
             Some(fault) => fault.to_string(),
             None if status.replica.needs_key => status.replica.why.join("; "),
-            None if status.replica.lost.is_some_and(|lost| lost.is_executed) => {
-                return "the other members have lost acknowledged commands, and this node has the last copy: keep its \
-                        directory"
-                    .to_owned();
-            }
             None => continue,
         };
         return format!("the node cannot go on with its data: {why}. Replace the member");

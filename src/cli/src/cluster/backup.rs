@@ -120,6 +120,7 @@ pub(crate) async fn run(context: &mut CliContext<'_>, command: BackupCommand) ->
             } else {
                 return Err(CliError::usage("--id, --data-dir, --certificate and --key need --config"));
             };
+            let _intent = host.is_none().then(|| new.announce(context)).transpose()?;
             let file = files::stored(&file)?;
             let backup =
                 provenance.read(context, (*file).as_ref(), host.as_ref().map(|(_, config)| config))?;

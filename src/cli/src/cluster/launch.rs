@@ -5,7 +5,9 @@ use std::path::Path;
 
 use clap::Args;
 use consensusctl_cluster as cluster;
-use consensusctl_cluster::{Boot, ClusterDir, LaunchOptions, RevisionBump, UpOutcome, this_program};
+use consensusctl_cluster::{
+    Boot, ClusterDir, LaunchOptions, RestoreIntent, RevisionBump, UpOutcome, this_program,
+};
 use consensusctl_core::State;
 use consensusctl_engine::{BackupOrigin, write_backup};
 use consensusctl_kv::Store;
@@ -42,6 +44,19 @@ impl NewClusterArgs {
         Err(CliError::usage(
             "--protocol, --nodes, --port and --in-process are for a new cluster on this machine",
         ))
+    }
+
+    /// Marks the cluster that will be started. Until the backup is read, its name may be that of any protocol.
+    pub(crate) fn announce(&self, context: &CliContext<'_>) -> CliResult<RestoreIntent> {
+        let protocols = registry::protocols().map(|entry| entry.name);
+        let possible = protocols.filter(|name| self.protocol.as_deref().is_none_or(|chosen| chosen == *name));
+        let names = context
+            .select
+            .new_name()
+            .map_or_else(|| possible.map(str::to_owned).collect(), |name| vec![name]);
+        let state = context.state()?;
+        let dirs = names.iter().map(|name| state.cluster(name)).collect::<Result<_, _>>()?;
+        Ok(RestoreIntent::announce(dirs)?)
     }
 
     /// Starts a new cluster from the data in `backup`. With `--output json`, prints its status, as `cluster up` does.

@@ -135,8 +135,7 @@ fn identify(context: &CliContext<'_>, args: &NewArgs) -> CliResult<Written> {
     if let Some(converted) = converted.filter(|_| args.replace_id) {
         rewrite(path, |_| Ok(converted))?;
     }
-    let draft = Draft::load(path, None)?;
-    let before = draft.named_id();
+    let before = Draft::load(path, None)?.named_id();
     let replaced = match (before, args.replace_id) {
         (Some(id), false) => {
             return Err(CliError::failed(format!(
@@ -152,12 +151,7 @@ fn identify(context: &CliContext<'_>, args: &NewArgs) -> CliResult<Written> {
         }
     };
     let id = new_cluster_id();
-    let config = draft.into_new();
-    rewrite(path, |text| {
-        let text = with_cluster_id(text, path, id, wall_time().0)?;
-        // A cluster that gets another id keeps its clients.
-        Ok(if replaced.is_none() { config.closed_to_strangers(text) } else { text })
-    })?;
+    rewrite(path, |text| with_cluster_id(text, path, id, wall_time().0))?;
     let mut config = ClusterConfig::load(path)?;
     if !config.bootstrap_members.is_empty() || !config.first_keys.is_empty() || config.checkpoint.is_some() {
         config.start_over();
@@ -231,13 +225,9 @@ fn create(context: &CliContext<'_>, args: &NewArgs) -> CliResult<Written> {
             Err(error) => Err(CliError::usage(format!("{}: {error}", file.display()))),
         }
     };
-    let parse = |security: &str| {
-        let text = format!("{head}\n{}\n{security}", args.with_endpoints(unsigned(&members)));
-        Draft::parse(&text, path, Some(entry)).map(Draft::into_new)
-    };
     let security = args.pki.as_ref().map(read).transpose()?.unwrap_or_default();
-    let security = parse(&security)?.closed_to_strangers(security);
-    let config = parse(&security)?;
+    let text = format!("{head}\n{}\n{security}", args.with_endpoints(unsigned(&members)));
+    let config = Draft::parse(&text, path, Some(entry))?.into_new();
     check_directory(path)?;
     let dir = path.parent().unwrap_or(Path::new(""));
     if config.pki.is_none() {

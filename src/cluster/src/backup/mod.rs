@@ -3,6 +3,7 @@
 pub(crate) mod attestation;
 pub(crate) mod bump;
 pub(crate) mod first_starts;
+pub(crate) mod intent;
 
 use std::collections::BTreeMap;
 use std::fmt::Display;

@@ -4,7 +4,6 @@ use std::fs;
 use std::path::Path;
 
 use consensusctl_core::{NodeId, TrustedCheckpoint};
-use consensusctl_net::tls::ClientPolicy;
 use consensusctl_wal::{RealDisk, replace_file};
 use toml_edit::{ArrayOfTables, DocumentMut, Item, Table, value};
 
@@ -17,32 +16,13 @@ type Section = (NodeId, Vec<(&'static str, Option<String>)>);
 impl ClusterConfig {
     /// Updates the members and keys in the configuration file at `path`. Fails if the result would be invalid.
     ///
-    /// The trusted checkpoint in the file is left unchanged, because it may be newer than the checkpoint in `self`. The
-    /// first member that other hosts can reach [closes the cluster](Self::closed_to_strangers).
+    /// The trusted checkpoint in the file is left unchanged, because it may be newer than the checkpoint in `self`.
     pub fn update_file(&self, path: &Path) -> Result<(), ConfigError> {
         rewrite(path, |text| {
             let mut document: DocumentMut = text.parse().map_err(|error| unchanged(path, error))?;
             self.update(&mut document, path.parent().unwrap_or(Path::new("")));
-            let was_local =
-                Draft::parse(text, path, None)?.into_new().members.iter().all(MemberConfig::is_local);
-            Ok(if was_local { self.closed_to_strangers(document.to_string()) } else { document.to_string() })
+            Ok(document.to_string())
         })
-    }
-
-    /// Whether a client on another host could use the store without a certificate.
-    pub fn is_open_to_strangers(&self) -> bool {
-        self.client_tls != ClientPolicy::Certificate && !self.members.iter().all(MemberConfig::is_local)
-    }
-
-    /// Lets `text`, the file of this configuration, demand client certificates if other hosts can reach a member. A file
-    /// that has a section `[client_tls]` stays as it is.
-    pub fn closed_to_strangers(&self, mut text: String) -> String {
-        let has_section =
-            text.parse::<DocumentMut>().is_ok_and(|document| document.contains_key("client_tls"));
-        if self.is_open_to_strangers() && !has_section {
-            text.push_str("\n[client_tls]\nmode = \"certificate\"\n");
-        }
-        text
     }
 
     fn update(&self, document: &mut DocumentMut, dir: &Path) {
@@ -130,6 +110,8 @@ fn set(table: &mut Table, key: &str, text: Option<String>) {
 
 #[cfg(test)]
 mod tests {
+    use consensusctl_net::tls::ClientPolicy;
+
     use super::*;
 
     #[test]
@@ -141,7 +123,7 @@ mod tests {
             ("127.0.0.1:1", "", "127.0.0.1:2", ClientPolicy::Optional),
             ("127.0.0.1:1", "", "b:1", ClientPolicy::Certificate),
             ("127.0.0.1:1", "[client_tls]\nmode = 'required'", "b:1", ClientPolicy::Required),
-            ("a:1", "", "b:1", ClientPolicy::Required),
+            ("a:1", "", "b:1", ClientPolicy::Certificate),
         ] {
             fs::write(&path, format!("cluster_id = 7\n[[member]]\nid = 1\naddress = '{first}'\n{section}"))
                 .unwrap();

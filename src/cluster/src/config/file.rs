@@ -294,18 +294,15 @@ fn client_policy(file: &ConfigFile, members: &[MemberConfig]) -> Result<ClientPo
 
 /// Determines the TLS policy for clients from the `[client_tls]` section.
 ///
-/// If any member has a non-local address, TLS can be optional only with `insecure = true`, because others on the
-/// network could read what clients send.
+/// If other hosts can reach a member, clients need a certificate by default. TLS can then be optional only with
+/// `insecure = true`, because others on the network could read what clients send.
 fn client_mode(section: &FileClientTls, members: &[MemberConfig]) -> Result<ClientPolicy, ParseError> {
     let exposed = members.iter().find(|member| !member.is_local());
     let Some(mode) = &section.mode else {
         return Ok(if exposed.is_none() || section.insecure {
             ClientPolicy::Optional
-        } else if members.iter().all(|member| super::is_local(&member.address)) {
-            // `cluster new` took this for a cluster on one machine, and so has not closed it.
-            ClientPolicy::Certificate
         } else {
-            ClientPolicy::Required
+            ClientPolicy::Certificate
         });
     };
     let named = ClientPolicy::ALL.into_iter().find(|policy| policy.name() == mode.get_ref());

@@ -71,6 +71,9 @@ const HONOURED_FLAGS: &[(&str, &str, &str)] = &[
     ("help", "false", "Print this help"),
 ];
 
+/// The flags without which an empty node would found an empty cluster, separated by spaces.
+const ORIGINS: &str = "restore bump-revision initial-cluster-state";
+
 /// The flags that restrict access, separated by spaces. The node enforces each of them, or does not start.
 pub(super) const PROTECTIONS: &str = "trusted-ca-file client-cert-auth client-cert-allowed-hostname client-crl-file \
     peer-trusted-ca-file peer-client-cert-auth peer-cert-allowed-cn peer-cert-allowed-hostname peer-crl-file \
@@ -194,8 +197,12 @@ impl EtcdFlags {
         }
         for name in self.values.keys().filter(|name| *name != "config-file") {
             let is_named = Some(self.text(name)) != default_of(name);
-            if lists(PROTECTIONS, name) && is_named && self.text(name) != file.text(name) {
-                return Err(Error::usage(format!("--config-file replaces --{name}, which restricts access"))
+            let purposes = [(PROTECTIONS, "restricts access"), (ORIGINS, "says where the data comes from")];
+            if let Some((_, purpose)) = purposes.into_iter().find(|(flags, _)| lists(flags, name))
+                && is_named
+                && self.text(name) != file.text(name)
+            {
+                return Err(Error::usage(format!("--config-file replaces --{name}, which {purpose}"))
                     .hint("move the setting into the file"));
             }
             file.warnings.push(format!("--{name} has no effect together with --config-file"));

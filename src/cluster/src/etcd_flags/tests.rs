@@ -289,6 +289,11 @@ fn every_protection_is_enforced_or_refused() {
         let error = EtcdFlags::parse(&args, std::iter::empty()).unwrap_err();
         assert!(error.message.contains("restricts access"), "{error}");
     }
+    for flag in ["--restore=saved", "--bump-revision=5", "--initial-cluster-state=existing"] {
+        let args = [flag.to_owned(), format!("--config-file={}", file.display())];
+        let error = EtcdFlags::parse(&args, std::iter::empty()).unwrap_err();
+        assert!(error.message.contains("where the data comes from"), "{error}");
+    }
 }
 
 #[test]
