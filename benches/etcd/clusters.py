@@ -17,8 +17,6 @@ from typing import NamedTuple
 from harness import ROOT, SIZES, Failure, free_ports, run, wait_until
 
 LOAD_TARGET = ROOT / "target/etcd-load"
-# The most that etcd recommends.
-QUOTA_BYTES = 8 << 30
 # The password of all users. The clusters are temporary, and listen only on the loopback address.
 PASSWORD = "benchmark"
 # How many seconds the load generator may take beyond its `--seconds`, to prepare and to await the last calls.
@@ -45,11 +43,14 @@ class System(NamedTuple):
 class Setup(NamedTuple):
     """What all clusters of a comparison have in common."""
 
-    server_core: int
+    # The words before the command line of a server, by its name: `gateway`, or `n` and a number.
+    launcher: Callable[[str], list[str]]
     # The consensusctl that issues certificates for etcd, so that all systems use the same kind of key.
     issuer: str
     tls: bool = False
     auth: bool = False
+    # The default is the most that etcd recommends.
+    quota_bytes: int = 8 << 30
 
 
 class Cluster:
@@ -111,9 +112,9 @@ class Cluster:
         self.endpoints = [self.gateway_port]
 
     def spawn(self, name: str, command: list[str]) -> None:
-        pinned = ["taskset", "--cpu-list", str(self.setup.server_core), *command]
+        words = [*self.setup.launcher(name), *command]
         with self.log_path(name).open("w") as log:
-            self.processes[name] = subprocess.Popen(pinned, stdout=subprocess.DEVNULL, stderr=log)
+            self.processes[name] = subprocess.Popen(words, stdout=subprocess.DEVNULL, stderr=log)
 
     def log_path(self, name: str) -> Path:
         return self.directory / f"{name}.log"
@@ -217,7 +218,7 @@ class Etcd(Cluster):
             f"--advertise-client-urls={client_url}",
             f"--listen-peer-urls={peer_urls[node]}",
             f"--initial-advertise-peer-urls={peer_urls[node]}",
-            f"--quota-backend-bytes={QUOTA_BYTES}",
+            f"--quota-backend-bytes={self.setup.quota_bytes}",
         ]
         if self.setup.tls:
             pem = self.directory / f"keys/node-{node + 1}.pem"
@@ -230,7 +231,7 @@ class Consensusctl(Cluster):
     def __init__(self, system: System, setup: Setup, directory: Path) -> None:
         super().__init__(system, setup, directory)
         self.create_config(system.program, system.protocol)
-        self.config.write_text(f"quota_bytes = {QUOTA_BYTES}\n{self.config.read_text()}")
+        self.config.write_text(f"quota_bytes = {setup.quota_bytes}\n{self.config.read_text()}")
 
     def node_command(self, node: int) -> list[str]:
         data_dir = self.directory / f"n{node}"
