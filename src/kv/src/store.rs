@@ -40,6 +40,9 @@ const QUOTA_PER_LEASE: u64 = 1 << 10;
 /// How many leases even the smallest quota allows.
 const MIN_LEASES: u64 = 10_000;
 
+/// How large a result of a read even the smallest quota allows, in bytes.
+const MIN_READ_BYTES: u64 = 16 << 20;
+
 /// How many users can have a pinned snapshot. Each snapshot keeps overwritten values in memory.
 const MAX_PINNED: usize = 4;
 
@@ -387,9 +390,20 @@ impl Store {
         self.authenticate_and_authorize(credential, None, op)?;
         match op {
             Op::Range(range) => self.range(range).map(Response::Range),
-            op if op.is_read_only() => self.clone().execute_unordered(op),
+            op if op.is_read_only() => self.clone_for_read().execute_unordered(op),
             _ => Err(KvError::Malformed),
         }
+    }
+
+    /// A copy of the store on which to execute a read.
+    ///
+    /// A transaction can read the same keys many times. The nodes' memory is sized for the quota, so its result may not
+    /// exceed that. Commands in the log have no such limit, because logs of earlier releases must give the same results.
+    fn clone_for_read(&self) -> Self {
+        let by_quota = self.quota().map_or(u64::MAX, |quota| quota.max(self.memory()).max(MIN_READ_BYTES));
+        let mut copy = self.clone();
+        copy.config.max_result_bytes = by_quota.min(self.config.max_result_bytes as u64) as usize;
+        copy
     }
 
     fn execute_unordered(&mut self, op: &Op) -> Reply {

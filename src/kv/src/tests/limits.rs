@@ -28,6 +28,17 @@ fn a_result_must_fit_into_the_rest_of_its_slot_unless_it_is_small() {
 }
 
 #[test]
+fn a_read_outside_the_log_builds_no_result_above_the_quota() {
+    let mut store = store_with(&[("k", &"v".repeat(1 << 20))]);
+    store.settings.insert(Setting::QuotaBytes, 20 << 20);
+    let reading =
+        |times| Op::Txn(TxnRequest { success: vec![TxnOp::Range(get("k")); times], ..TxnRequest::default() });
+    let error_of = |op: Op| store.read(&op.into()).err();
+    assert_eq!([19, 20].map(reading).map(error_of), [None, Some(KvError::ResultTooLarge)]);
+    assert!(store.execute(&reading(20)).is_ok(), "a command in the log gives the same result as ever");
+}
+
+#[test]
 fn only_the_keys_that_a_read_returns_count_towards_its_size() {
     let large = "v".repeat(100);
     let mut store = store_with(&[("a", &large), ("b", "1"), ("c", &large), ("d", "2")]);
