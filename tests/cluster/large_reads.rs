@@ -3,6 +3,8 @@
 use bytes::Bytes;
 use consensusctl_client::proto::pb::etcdserverpb::kv_client::KvClient;
 use consensusctl_client::proto::pb::etcdserverpb::{self as pb, request_op, response_op};
+use consensusctl_client::{Client, Options};
+use consensusctl_kv::{KvError, Op, RangeRequest, TxnOp, TxnRequest};
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use prost::Message as _;
@@ -60,6 +62,15 @@ fn read_more_than_a_reply(protocol: &'static str, nodes: usize) {
         {
             let read = async || client.clone().range(request.clone()).await.unwrap().get_ref().kvs.len();
             assert_eq!(join_all((0..calls).map(|_| read())).await, vec![keys; calls]);
+        }
+        // A gateway tells the nodes how much it can take.
+        let client = Client::connect(&[lab.address(2)], Options::DEFAULT).await.unwrap();
+        let get = RangeRequest { key: one.key.clone(), ..RangeRequest::default() };
+        let txn = TxnRequest { success: vec![TxnOp::Range(get.clone())], ..TxnRequest::default() };
+        for op in [Op::Range(get), Op::Txn(txn)] {
+            let error_within = async |bytes| client.read_within(op.clone(), bytes).await.unwrap().err();
+            assert_eq!(error_within(VALUE_BYTES).await, Some(KvError::ResultTooLarge));
+            assert_eq!(error_within(2 * VALUE_BYTES).await, None);
         }
         // The large ones take all of the gateway's permits. In the order of arrival, the small one would end last.
         let keys = pb::RangeRequest { keys_only: true, ..all.clone() };

@@ -184,22 +184,6 @@ impl Client {
         }
     }
 
-    /// Reads a range linearizably, without ever receiving a [large result](crate::proto::LARGE_RESULT).
-    ///
-    /// Returns `None` if the result may be large, or if the store has refused the read. Call [`get`](Self::get) in that
-    /// case.
-    pub async fn get_if_small(&self, range: RangeRequest) -> Result<Option<RangeResponse>, Error> {
-        match &*self.0 {
-            ClientKind::AnyNode(nodes) => {
-                match nodes.get_within(range, Consistency::Linearizable, ResultLimit::Small).await {
-                    Err(Error::Refused { reason: Some(Reason::Store(_)), .. }) => Ok(None),
-                    answer => answer.map(Some),
-                }
-            }
-            ClientKind::QuorumClient(quorum) => quorum.get_if_small(range).await,
-        }
-    }
-
     /// Returns the nodes from which a snapshot of the store can be downloaded, for a backup. The snapshot includes
     /// every write that was acknowledged before this call.
     ///
@@ -375,9 +359,22 @@ impl Client {
     /// Reads are linearizable. A command that has a session id and sequence number keeps them. Other commands are
     /// treated like this client's own.
     pub async fn execute(&self, command: Command) -> Result<Reply, Error> {
+        self.execute_within(command, ResultLimit::OnePage).await
+    }
+
+    /// Reads linearizably. The reply is [`ResultTooLarge`](consensusctl_kv::KvError::ResultTooLarge) instead of a result
+    /// of more than `max_bytes`, which this client then does not receive. Only a
+    /// [large result](crate::proto::LARGE_RESULT) is refused.
+    ///
+    /// Under BFT, the limit holds only for a range that the replicas deliver outside the log.
+    pub async fn read_within(&self, op: Op, max_bytes: usize) -> Result<Reply, Error> {
+        self.execute_within(Command { session: None, op }, ResultLimit::AtMost(max_bytes)).await
+    }
+
+    async fn execute_within(&self, command: Command, limit: ResultLimit) -> Result<Reply, Error> {
         match &*self.0 {
-            ClientKind::AnyNode(nodes) => nodes.execute(command).await,
-            ClientKind::QuorumClient(quorum) => quorum.reply_to(command).await,
+            ClientKind::AnyNode(nodes) => nodes.execute(command, limit).await,
+            ClientKind::QuorumClient(quorum) => quorum.reply_to(command, limit).await,
         }
     }
 
@@ -396,7 +393,10 @@ impl Client {
                 ClientKind::AnyNode(nodes) => nodes.execute_batch(batch.collect()).await,
                 // This client always signs the commands that wait together.
                 ClientKind::QuorumClient(quorum) => {
-                    join_all(batch.map(|op| quorum.reply_to(Command { session: None, op }))).await
+                    join_all(
+                        batch.map(|op| quorum.reply_to(Command { session: None, op }, ResultLimit::OnePage)),
+                    )
+                    .await
                 }
             });
         }

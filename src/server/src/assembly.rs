@@ -166,7 +166,7 @@ pub async fn serve_gateway(
     let _following = JoinSet::from_iter([follow_members(config.watcher.clone(), config.cluster_id)]);
     let settings = config.settings;
     let admission = Arc::new(Admission::new(Work::new(MAX_CALLS, config.orders_reads())));
-    let upstream = Arc::new(GatewayUpstream::start(config, Arc::clone(&admission)));
+    let upstream = Arc::new(GatewayUpstream::start(config, admission.work.clone()));
     let service = SharedService::start(upstream, admission, settings, Arc::default());
     let _monitoring = service.availability.stop_on_drop();
     let stop = watch::Sender::new(false);

@@ -138,13 +138,15 @@ impl AnyNode {
 
     /// Executes a command and returns the store's reply, which may be an error. A command with a session tag keeps its
     /// tag.
-    pub(crate) async fn execute(&self, command: Command) -> Result<Reply, Error> {
+    pub(crate) async fn execute(&self, command: Command, limit: ResultLimit) -> Result<Reply, Error> {
         let Command { session: tag, op } = command;
         let answer = match op {
-            Op::Range(range) => self.get(range, Consistency::Linearizable).await.map(Response::Range),
+            Op::Range(range) => {
+                self.get_within(range, Consistency::Linearizable, limit).await.map(Response::Range)
+            }
             Op::Put(put) => self.put(put, tag).await.map(Response::Put),
             Op::DeleteRange(delete) => self.delete(delete, tag).await.map(Response::DeleteRange),
-            Op::Txn(txn) => self.txn(txn, tag).await.map(Response::Txn),
+            Op::Txn(txn) => self.txn_within(txn, tag, limit).await.map(Response::Txn),
             Op::Compact(compaction) => self.compact(compaction, tag).await.map(Response::Compact),
             Op::OpenSession => self.open_session(self.timeouts()).await.and_then(|session| {
                 let session =
@@ -174,7 +176,7 @@ impl AnyNode {
         self.get_within(range, consistency, ResultLimit::OnePage)
     }
 
-    pub(crate) fn get_within(
+    fn get_within(
         &self,
         range: RangeRequest,
         consistency: Consistency,
@@ -237,10 +239,17 @@ impl AnyNode {
         txn: TxnRequest,
         tag: Option<SessionTag>,
     ) -> BoxFuture<'_, Result<TxnResponse, Error>> {
+        self.txn_within(txn, tag, ResultLimit::OnePage)
+    }
+
+    fn txn_within(
+        &self,
+        txn: TxnRequest,
+        tag: Option<SessionTag>,
+        limit: ResultLimit,
+    ) -> BoxFuture<'_, Result<TxnResponse, Error>> {
         Box::pin(async move {
-            let send = |connection, request| async move {
-                kv(connection).txn(ResultLimit::OnePage.mark(request)).await
-            };
+            let send = |connection, request| async move { kv(connection).txn(limit.mark(request)).await };
             let answer = self.call(Op::Txn(txn.clone()), tag, pb::TxnRequest::from(txn), send).await?;
             // The transaction was executed, but an invalid answer does not show what it did.
             TxnResponse::try_from(answer)

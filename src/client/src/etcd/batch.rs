@@ -15,6 +15,7 @@ use super::endpoint::MAX_ANSWER_BYTES;
 use super::session::{MAX_IN_USE, SequenceNumber};
 use crate::Error;
 use crate::proto::MAX_BATCH_COMMANDS;
+use crate::proto::ResultLimit;
 use crate::proto::pb::session::session_service_client::SessionServiceClient;
 use crate::proto::pb::session::{BatchRequest, BatchResult};
 
@@ -105,13 +106,13 @@ impl AnyNode {
         let unknown = |why: String| Error::Unknown { message: format!("no reply in its batch, and {why}") };
         if matches!(outcome, BatchOutcome::NotExecuted) || command.op.is_read_only() {
             drop(number);
-            return self.execute(Command { session: None, ..command }).await;
+            return self.execute(Command { session: None, ..command }, ResultLimit::OnePage).await;
         }
         if !is_safe_to_repeat(&command) {
             return Err(unknown("it cannot be repeated without a session".to_owned()));
         }
         // A refusal of the second attempt says nothing about the first.
-        match self.execute(command).await {
+        match self.execute(command, ResultLimit::OnePage).await {
             Ok(Err(error)) if error.is_denial() || !error.never_executed() => {
                 Err(unknown(format!("then: {error}")))
             }

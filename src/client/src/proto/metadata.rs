@@ -5,7 +5,7 @@ use consensusctl_kv::SessionTag;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 use tonic::{Request, Status};
 
-use super::names::{LEADER, ONE_PAGE, ONLY_SMALL, OUTCOME, SESSION, STATE};
+use super::names::{LEADER, MAX_RESULT, ONE_PAGE, OUTCOME, SESSION, STATE};
 use super::requests::Malformed;
 
 /// What an error says about the execution of a command.
@@ -37,18 +37,23 @@ pub(crate) enum ResultLimit {
     /// The result must fit into one reply of the store. The node must not assemble a larger result from pages, because
     /// this client could not receive it.
     OnePage,
-    /// The result must be smaller than [`LARGE_RESULT`](super::LARGE_RESULT).
-    Small,
+    /// The result may also have no more than this many bytes.
+    AtMost(usize),
 }
 
 impl ResultLimit {
     pub(crate) fn mark<T>(self, mut request: Request<T>) -> Request<T> {
         request.metadata_mut().insert(ONE_PAGE, MetadataValue::from_static("1"));
-        if self == Self::Small {
-            request.metadata_mut().insert(ONLY_SMALL, MetadataValue::from_static("1"));
+        if let Self::AtMost(bytes) = self {
+            request.metadata_mut().insert(MAX_RESULT, bytes.into());
         }
         request
     }
+}
+
+/// The size limit that a client has set on the result of a read, in bytes.
+pub fn max_result_of(metadata: &MetadataMap) -> Option<usize> {
+    metadata.get(MAX_RESULT)?.to_str().ok()?.parse().ok()
 }
 
 /// Parses a write's session id and sequence number from its gRPC metadata. Returns `Ok(None)` if the metadata names no

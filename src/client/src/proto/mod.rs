@@ -39,12 +39,12 @@ mod users;
 pub(crate) use codec::{BoundedCodec, check_items};
 pub use control::status_of;
 pub use metadata::{
-    Execution, leader_of, outcome_of, session_of, set_leader, set_outcome, set_state, state_of,
+    Execution, leader_of, max_result_of, outcome_of, session_of, set_leader, set_outcome, set_state, state_of,
 };
 pub(crate) use metadata::{ResultLimit, set_session};
 pub use names::{
-    ANONYMOUS, CLUSTER, LARGE_RESULT, LEADER, ONE_PAGE, ONLY_SMALL, OUTCOME, REASON, REQUIRE_LEADER, SESSION,
-    STATE, TOKEN,
+    ANONYMOUS, CLUSTER, LARGE_RESULT, LEADER, ONE_PAGE, OUTCOME, REASON, REQUIRE_LEADER, SESSION, STATE,
+    TOKEN,
 };
 pub use reason::{Reason, reason_of, set_reason};
 pub use requests::Malformed;

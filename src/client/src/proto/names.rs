@@ -15,8 +15,8 @@ pub const STATE: &str = "consensusctl-state";
 /// caller reads the pages itself, if it wants to.
 pub const ONE_PAGE: &str = "consensusctl-one-page";
 
-/// Metadata on reads of a range: refuse a result of [`LARGE_RESULT`] bytes or more as too large.
-pub const ONLY_SMALL: &str = "consensusctl-only-small";
+/// Metadata on reads: refuse a [large result](LARGE_RESULT) if it has more than this many bytes.
+pub(super) const MAX_RESULT: &str = "consensusctl-max-result-bytes";
 
 /// The size in bytes from which a read's result counts as large. Nodes and gateways reserve memory for a large result,
 /// and may have to wait for that memory.

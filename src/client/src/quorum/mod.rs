@@ -28,7 +28,7 @@ use consensusctl_core::transport::Wire;
 use consensusctl_core::{
     ClientSetup, Configuration, Decode, Encode, Keys, NodeId, Protocol, RejectReason, Time, VotingClient,
 };
-use consensusctl_kv::{Command, Limits, Op, Payload, RangeRequest, RangeResponse, Renewal, Reply, validate};
+use consensusctl_kv::{Command, KvError, Limits, Op, Payload, RangeRequest, Renewal, Reply, validate};
 use consensusctl_net::transport::{ClientLinkSetup, ClientLinks, Inbox, inbox};
 pub use consensusctl_net::voting::CheckpointStore;
 use consensusctl_net::voting::{self, INBOX_CAPACITY, MAX_CALLS, Replicas, ThisProcess, drive};
@@ -46,7 +46,7 @@ use crate::etcd::any_node::AnyNode;
 use crate::etcd::attempt::MAX_TIMEOUT;
 use crate::login::Login;
 use crate::options::Options;
-use crate::proto::ResultLimit;
+use crate::proto::{LARGE_RESULT, ResultLimit};
 use crate::watch::{Watch, WatchScope};
 
 type Calls<P> = voting::Calls<P, Error>;
@@ -242,7 +242,7 @@ impl QuorumClient {
     /// Executes an operation, and returns the answer on which enough replicas agree.
     pub(crate) async fn execute<A: FromResponse>(&self, op: Op) -> Result<A, Error> {
         validate(&op, &self.limits).map_err(|error| Error::refused(THIS_CLIENT, error))?;
-        answer_in(self.reply_to(Command { session: None, op }).await?)
+        answer_in(self.reply_to(Command { session: None, op }, ResultLimit::OnePage).await?)
     }
 
     /// Submits a payload for ordering, and returns the answer on which enough replicas agree.
@@ -252,14 +252,16 @@ impl QuorumClient {
 
     /// Executes a command, and returns the reply on which enough replicas agree. The reply may be an error of the
     /// store.
-    pub(crate) async fn reply_to(&self, command: Command) -> Result<Reply, Error> {
+    pub(crate) async fn reply_to(&self, command: Command, limit: ResultLimit) -> Result<Reply, Error> {
         let deadline = Instant::now() + self.timeout;
         let Some(range) = ReadAgreement::range_of(&command) else {
             return self.send(&Payload::Client(self.login.credential(), command), deadline).await;
         };
         // In boxes, because space for them would make every call larger.
-        match Box::pin(self.read(range.clone(), ResultLimit::OnePage, deadline)).await? {
+        match Box::pin(self.read(range.clone(), limit, deadline)).await? {
             Some(reply) => Ok(reply),
+            // Nothing limits a result from the log.
+            None if matches!(limit, ResultLimit::AtMost(..=LARGE_RESULT)) => Ok(Err(KvError::ResultTooLarge)),
             None => Box::pin(self.order_scan(command, deadline)).await,
         }
     }
@@ -277,13 +279,6 @@ impl QuorumClient {
             reply_in(answer).await
         });
         waiting.await.map_err(|_| stopped_during_call())?
-    }
-
-    /// Reads a range linearizably, unless its result may be large. See
-    /// [`Client::get_if_small`](crate::Client::get_if_small).
-    pub(crate) async fn get_if_small(&self, range: RangeRequest) -> Result<Option<RangeResponse>, Error> {
-        let reply = self.read(range, ResultLimit::Small, Instant::now() + self.timeout).await?;
-        Ok(reply.and_then(Result::ok).and_then(RangeResponse::of))
     }
 
     /// Reads a range by comparing the answers of several replicas, without putting the range request through consensus.

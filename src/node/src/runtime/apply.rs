@@ -102,7 +102,7 @@ impl<P: Protocol, M: StateMachine> ServeLooks<M> for ApplyStage<P, M> {
                         self.executor.handle(read, &mut *self.observer, &mut self.done);
                     }
                 }
-                self.finish_round();
+                self.finish_reads();
             }
             Look::Inspect(inspect) => {
                 self.observer.on_idle(self.executor.state());
@@ -219,6 +219,16 @@ impl<P: Protocol, M: StateMachine> ApplyStage<P, M> {
         let results = self.executor.take_results(request);
         // If the checker's thread has ended, the node is stopping or in quarantine.
         let _ = self.channels.checker.send(ToChecker::Round(round, results));
+    }
+
+    /// Delivers the results of reads. The state is as it was, so nobody is told about it.
+    fn finish_reads(&mut self) {
+        let Self { context, executor, channels, apply_loop, done, .. } = self;
+        apply_loop.finish_round(executor, &mut (), done, |output| {
+            if !matches!(output, ApplyOutput::Publish) {
+                deliver(context, executor, channels, output);
+            }
+        });
     }
 
     /// Delivers the results that were collected in `done`.

@@ -30,6 +30,9 @@ const MEMORY_PER_CONNECTION: u64 = 128 << 10;
 /// keep-alives, which take 15 KiB each.
 const MEMORY_PER_STREAM: usize = 40 << 10;
 
+/// The budget that allows the hashing of one password, which takes 19 MiB, in bytes.
+const MEMORY_PER_LOGIN: u64 = 128 << 20;
+
 /// How many times fewer streams are allowed of methods that no fleet of clients uses, such as reflection.
 const RARE_STREAM_DIVISOR: usize = 6;
 
@@ -54,6 +57,11 @@ pub(super) fn default_call_memory(budget: u64) -> usize {
 /// How many connections fit into a `budget`.
 pub(super) fn max_connections(budget: u64) -> u64 {
     budget / MEMORY_PER_CONNECTION
+}
+
+/// How many passwords or tokens a server may check at a time: at most two, because each password also takes a processor.
+pub(super) fn max_logins(budget: u64) -> usize {
+    (budget / MEMORY_PER_LOGIN).clamp(1, 2) as usize
 }
 
 /// How many streams of watches, of keep-alives and of observers a server may have, each.
@@ -141,6 +149,11 @@ mod tests {
     fn eight_gibibytes_serve_twenty_thousand_watch_streams_without_a_warning() {
         let capacity = max_streams(default_call_memory(8 << 30)) as u64;
         assert!(!Usage { used: 20_000, capacity }.is_near_limit());
+    }
+
+    #[test]
+    fn a_small_server_hashes_one_password_at_a_time() {
+        assert_eq!([32, 128, 256, 8192].map(|mib| max_logins(mib << 20)), [1, 1, 2, 2]);
     }
 
     #[test]

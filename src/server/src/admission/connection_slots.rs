@@ -162,6 +162,11 @@ impl ConnectionSlots {
         self.0.limit.load(Ordering::Relaxed)
     }
 
+    /// The size in bytes above which a result must be sent in pages, because the result would never find room.
+    pub(crate) fn max_result_bytes(&self) -> usize {
+        (self.limit() / 2).min(MAX_RESULT_BYTES)
+    }
+
     /// How many of the slots, and how much of the memory, are in use.
     pub(super) fn usage(&self) -> [(Limit, Usage); 2] {
         let connections = Usage { used: self.lock().slots.len() as u64, capacity: self.0.capacity as u64 };
@@ -339,9 +344,9 @@ impl ConnectionMemory {
         }
     }
 
-    /// The size in bytes above which a result must be sent in pages, because the result would never find room.
+    /// See [`ConnectionSlots::max_result_bytes`].
     pub(crate) fn max_result_bytes(&self) -> usize {
-        (self.slots.limit() / 2).min(MAX_RESULT_BYTES)
+        self.slots.max_result_bytes()
     }
 
     /// Waits until a result may be sent in pages. Only a process with little memory makes such results take turns, because a
@@ -368,10 +373,12 @@ impl ConnectionMemory {
         let room = self.take_turn(bytes).await;
         // The last eighth is left to requests.
         let most = slots.limit() / 8 * 7;
-        let deadline = Instant::now() + MEMORY_TIMEOUT;
+        let mut next_eviction = Instant::now() + MEMORY_TIMEOUT;
         while slots.0.held.load(Ordering::Relaxed) + bytes > most {
-            if Instant::now() >= deadline {
+            if Instant::now() >= next_eviction {
                 slots.lock().evict_largest(slots.limit());
+                // The calls of that connection need time to free their memory.
+                next_eviction = Instant::now() + POLL;
             }
             drop(timeout(POLL, slots.0.memory_freed.notified()).await);
         }

@@ -47,7 +47,7 @@ pub(crate) struct Permit {
 }
 
 impl FairQueue {
-    pub(super) fn new(capacity: usize) -> Self {
+    pub(crate) fn new(capacity: usize) -> Self {
         Self(Arc::new(Mutex::new(QueueState {
             free: capacity as isize,
             next_ticket: 0,

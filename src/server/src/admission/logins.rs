@@ -11,17 +11,12 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
+use super::budget::{max_logins, memory_budget};
 use super::fair_queue::{FairQueue, Permit};
 use crate::api::errors::stopped;
 use crate::api::flow::Flow;
 
-/// The maximum number of passwords or tokens that a server processes at the same time.
-///
-/// The limit is low because each password takes 19 MiB of memory and considerable processor time.
-const MAX_LOGINS: usize = 2;
-
-/// How long a failed login keeps occupying one of the [`MAX_LOGINS`] permits. This limits a server to ten password
-/// guesses a second.
+/// How long a failed login keeps its permit. With two permits, this limits a server to ten password guesses a second.
 const FAILURE_PAUSE: Duration = Duration::from_millis(200);
 
 /// How long a failed login is remembered. At most 600 logins can fail in this time.
@@ -44,7 +39,7 @@ pub(crate) struct LoginThrottle {
 impl LoginThrottle {
     pub(super) fn new() -> Self {
         Self {
-            logins: FairQueue::new(MAX_LOGINS),
+            logins: FairQueue::new(max_logins(memory_budget())),
             failures: Arc::default(),
             demoted: [1, 1].map(FairQueue::new),
         }

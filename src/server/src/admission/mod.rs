@@ -4,7 +4,7 @@
 //! | resource | of a server ([`Admission`]) | of the process ([`ConnectionSlots`]) |
 //! |---|---|---|
 //! | work | [`work`], and for strangers [`logins`] | [`throttle`], for connections that have had no answer |
-//! | memory | results that a gateway is fetching | [`memory`], and [`result_queue`] for large results |
+//! | memory | | [`memory`], and [`result_queue`] for large results |
 //! | slots | [`streams`] | connections |
 //!
 //! The [`budget`] decides how much memory and how many slots there are.
@@ -29,9 +29,7 @@ pub(crate) mod work;
 use budget::memory_usage;
 use connection_slots::ConnectionSlots;
 use consensusctl_telemetry::{Limit, Usage};
-use fair_queue::FairQueue;
 use logins::LoginThrottle;
-use result_queue::capacity_for_results;
 use streams::StreamLimits;
 use work::Work;
 
@@ -39,20 +37,13 @@ use work::Work;
 pub(crate) struct Admission {
     pub(crate) work: Work,
     pub(crate) logins: LoginThrottle,
-    /// The memory for results that are being received from the cluster, in bytes.
-    pub(crate) fetches: FairQueue,
     pub(crate) streams: StreamLimits,
 }
 
 impl Admission {
     pub(crate) fn new(work: Work) -> Self {
         let call_memory = ConnectionSlots::of_this_process().limit();
-        Self {
-            work,
-            logins: LoginThrottle::new(),
-            fetches: FairQueue::new(capacity_for_results(call_memory)),
-            streams: StreamLimits::new(call_memory),
-        }
+        Self { work, logins: LoginThrottle::new(), streams: StreamLimits::new(call_memory) }
     }
 
     /// How much of each limit of this server and of its process is in use.

@@ -16,8 +16,8 @@ use crate::api::flow::Flow;
 /// waits behind the others, so a higher limit would only add latency.
 pub(crate) const MAX_CALLS: usize = 1024;
 
-/// How many calls a BFT replica passes to the cluster at a time. If more were pending, the replicas would suspect the
-/// primary of withholding them.
+/// How many cheap calls a BFT replica passes to the cluster at a time. If many more were pending, the replicas would
+/// suspect the primary of withholding them.
 pub(crate) const MAX_CALLS_BFT: usize = 256;
 
 /// How many bytes of requests fill a lane. Large requests thus wait, instead of being refused by the protocol.
@@ -39,13 +39,27 @@ pub(crate) enum Lane {
     Lookups,
     /// Expensive reads of this server's own state, and reads of past changes.
     LocalScans,
-    /// Long computations on threads of their own: hashes, digests, and translations from or to JSON.
+    /// Computations on a message or a result: digests, and translations from or to JSON.
     Jobs,
+    /// Hashes of the whole store, which take seconds.
+    Hashes,
 }
 
 impl Lane {
-    const ALL: [Self; 6] =
-        [Self::Requests, Self::Commands, Self::Scans, Self::Lookups, Self::LocalScans, Self::Jobs];
+    const ALL: [Self; 7] = [
+        Self::Requests,
+        Self::Commands,
+        Self::Scans,
+        Self::Lookups,
+        Self::LocalScans,
+        Self::Jobs,
+        Self::Hashes,
+    ];
+
+    /// Whether the calls of this lane have to wait for a quorum.
+    pub(crate) const fn needs_cluster(self) -> bool {
+        matches!(self, Self::Requests | Self::Commands | Self::Scans)
+    }
 
     /// The work that the calls of this lane may have in progress together.
     const fn capacity(self) -> usize {
@@ -68,7 +82,7 @@ pub(crate) enum AnsweredBy {
 /// The lanes of a server. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Work {
-    admission: [FairQueue; Lane::ALL.len()],
+    lanes: [FairQueue; Lane::ALL.len()],
     /// How many calls [`Lane::Requests`] lets through at a time.
     max_requests: usize,
     /// Whether reads other than plain ranges enter the log, as those of a BFT gateway do. Its client orders a plain range
@@ -78,7 +92,7 @@ pub(crate) struct Work {
 
 impl Work {
     pub(crate) fn new(max_requests: usize, orders_reads: bool) -> Self {
-        Self { admission: Lane::ALL.map(|lane| FairQueue::new(lane.capacity())), max_requests, orders_reads }
+        Self { lanes: Lane::ALL.map(|lane| FairQueue::new(lane.capacity())), max_requests, orders_reads }
     }
 
     /// The lane for `op`.
@@ -95,10 +109,14 @@ impl Work {
 
     /// Waits until a call with these `units` of work and a request of `bytes` bytes may begin. Cancel safe.
     pub(crate) async fn admit(&self, lane: Lane, flow: &Flow, units: usize, bytes: usize) -> Permit {
-        let max_calls = if lane == Lane::Requests { self.max_requests } else { MAX_CALLS };
+        let max_calls = match lane {
+            Lane::Requests => self.max_requests,
+            Lane::Commands | Lane::Scans => self.max_requests / 4,
+            _ => MAX_CALLS,
+        };
         let capacity = lane.capacity();
         let weight = units + bytes / (LANE_BYTES / capacity);
-        self.admission[lane as usize].acquire_many(flow, weight.max(capacity / max_calls)).await
+        self.lanes[lane as usize].acquire_many(flow, weight.max(capacity / max_calls)).await
     }
 
     /// Runs `job` on a thread of its own, once [`Lane::Jobs`] has room. The job counts even if the caller gives up.
@@ -148,6 +166,13 @@ mod tests {
         ] {
             assert_eq!(fill(&Work::new(max_requests, false), &put, bytes).len(), at_a_time, "{bytes} bytes");
         }
+    }
+
+    #[test]
+    fn reads_of_small_ranges_cannot_flood_a_bft_primary() {
+        let work = Work::new(MAX_CALLS_BFT, false);
+        let admit = || work.admit(Lane::Scans, &Flow::default(), 17, 0).now_or_never();
+        assert_eq!(std::iter::from_fn(admit).collect::<Vec<_>>().len(), 64);
     }
 
     #[test]

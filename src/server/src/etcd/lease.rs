@@ -172,7 +172,7 @@ impl UnaryCall for pb::LeaseTimeToLiveRequest {
         let renewal = Renewal { number: renewal, lease: id, ttl };
         let flow = service.flow(caller).await?;
         // Other nodes are asked, which must not keep writes waiting.
-        let _permit = service.admission.work.admit(Lane::Scans, &flow, 0, 0).await;
+        let _permit = service.wait_in(Lane::Scans, &flow, 0, 0).await?;
         let remaining = service.upstream.store.remaining_time(&service.access_of(caller), renewal).await?;
         Ok(pb::LeaseTimeToLiveResponse {
             header,

@@ -42,7 +42,7 @@ impl MaintenanceService {
         let caller = self.service.caller_of(request);
         let maintenance = self.allow(&caller, request, Action::Hash).await?;
         let flow = self.service.flow_for(&caller, &Action::Hash).await?;
-        let permit = self.service.admission.work.admit(Lane::Jobs, &flow, JOB_UNITS, 0).await;
+        let permit = self.service.admission.work.admit(Lane::Hashes, &flow, JOB_UNITS, 0).await;
         maintenance.hash(scope, permit).await
     }
 

@@ -108,7 +108,7 @@ impl SharedService {
         let mut verdict = Err(store_error(KvError::PermissionDenied));
         for &freshness in self.upstream.freshness_levels() {
             self.upstream.catch_up(freshness).await?;
-            verdict = self.look_up(flow.as_ref(), &identity, op.clone()).await.map(drop);
+            verdict = self.look_up(flow.as_ref(), &identity, op.clone(), 0).await.map(drop);
             if verdict.is_ok() {
                 break;
             }

@@ -4,8 +4,8 @@ use std::pin::{Pin, pin};
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use consensusctl_client::proto::{LARGE_RESULT, ONLY_SMALL, session_of};
-use consensusctl_kv::{self as kv, Command, KvError, Op, Response, validate};
+use consensusctl_client::proto::{max_result_of, session_of};
+use consensusctl_kv::{Command, KvError, Op, validate};
 use consensusctl_net::spans::RequestSpan;
 use opentelemetry::KeyValue;
 use tokio::time::{Instant, timeout};
@@ -78,13 +78,13 @@ impl SharedService {
         };
         let answer = pin!(async {
             let answer = read().await?;
-            if let (Response::Range(range), _) = &answer
-                && range.kvs.iter().map(kv::KeyValue::bytes).sum::<usize>() >= LARGE_RESULT
-                && metadata.contains_key(ONLY_SMALL)
-            {
+            if !is_large(&answer) {
+                return Ok(answer);
+            }
+            if max_result_of(metadata).is_some_and(|most| answer.0.bytes() > most) {
                 return Err(store_error(KvError::ResultTooLarge));
             }
-            if is_large(&answer) { Box::pin(room_for_read(caller, answer, read)).await } else { Ok(answer) }
+            Box::pin(room_for_read(caller, answer, read)).await
         });
         within(span, pin!(self.until_deadline(metadata, CallKind::Read, answer))).await
     }

@@ -112,23 +112,40 @@ impl SharedService {
         flow: Option<&Flow>,
         identity: &UserIdentity,
         op: Op,
+        bytes: usize,
     ) -> ExecuteResult {
         let lane = if self.upstream.replica.is_some() { Lane::Lookups } else { Lane::Requests };
         let permit = match flow {
-            Some(flow) => Some(Arc::new(self.admission.work.admit(lane, flow, 0, 0).await)),
+            Some(flow) => Some(Arc::new(self.wait_in(lane, flow, 0, bytes).await?)),
             None => None,
         };
         self.upstream
             .store
-            .read_nearest(op, RequestTicket { identity: identity.clone(), bytes: 0, permit })
+            .read_nearest(op, RequestTicket { identity: identity.clone(), bytes, permit })
             .await
+    }
+
+    /// Waits for a permit of `lane`.
+    ///
+    /// Unanswered commands keep their permits until a shared read succeeds. So a call that needs the cluster fails when
+    /// such a read fails. Otherwise, the call would wait for as long as there is no quorum.
+    pub(crate) async fn wait_in(
+        &self,
+        lane: Lane,
+        flow: &Flow,
+        units: usize,
+        bytes: usize,
+    ) -> Result<Permit, Status> {
+        let failure = async { Box::pin(self.upstream.read_points.next_failure()).await };
+        tokio::select! {
+            biased;
+            permit = self.admission.work.admit(lane, flow, units, bytes) => Ok(permit),
+            status = failure, if lane.needs_cluster() => Err(status),
+        }
     }
 
     /// Waits in the lane for `op`. Its ranges are assumed to be large, unless the lane has no room for that weight. Their
     /// keys are then counted first.
-    ///
-    /// Unanswered commands keep their permits until a shared read succeeds. So a request that needs the cluster fails
-    /// when such a read fails. Otherwise, the request would wait for as long as there is no quorum.
     async fn wait_for_permit(
         &self,
         flow: &Flow,
@@ -137,27 +154,19 @@ impl SharedService {
         bytes: usize,
         answered_by: AnsweredBy,
     ) -> Result<Permit, Status> {
-        let work = &self.admission.work;
         let wait = |units: Option<usize>| {
-            work.admit(work.lane_of(op, units.is_some(), answered_by), flow, units.unwrap_or(0), bytes)
+            let lane = self.admission.work.lane_of(op, units.is_some(), answered_by);
+            self.wait_in(lane, flow, units.unwrap_or(0), bytes)
         };
-        let admission = async {
-            let mut units = expensive_work(op, UNCOUNTED);
-            if units.is_some() {
-                if let Some(permit) = wait(units).now_or_never() {
-                    return permit;
-                }
-                let keys = Box::pin(self.keys_in_ranges(flow, identity, op)).await;
-                units = expensive_work(op, keys.unwrap_or(UNCOUNTED));
+        let mut units = expensive_work(op, UNCOUNTED);
+        if units.is_some() {
+            if let Some(permit) = wait(units).now_or_never() {
+                return permit;
             }
-            wait(units).await
-        };
-        let failure = async { Box::pin(self.upstream.read_points.next_failure()).await };
-        tokio::select! {
-            biased;
-            permit = admission => Ok(permit),
-            status = failure, if matches!(answered_by, AnsweredBy::Cluster) => Err(status),
+            let keys = Box::pin(self.keys_in_ranges(flow, identity, op)).await;
+            units = expensive_work(op, keys.unwrap_or(UNCOUNTED));
         }
+        wait(units).await
     }
 
     /// Counts the keys in the ranges of `op`. Returns `None` if a count would not help, or if it fails.
@@ -166,9 +175,11 @@ impl SharedService {
     /// not read.
     async fn keys_in_ranges(&self, flow: &Flow, identity: &UserIdentity, op: &Op) -> Option<usize> {
         let count = count_request(op)?;
+        let bytes = count.key.len() + count.range_end.len();
         // A BFT client would turn a plain range into a read of a fixed revision, which is expensive.
         let txn = TxnRequest { success: vec![TxnOp::Range(count)], ..TxnRequest::default() };
-        let Ok((Response::Txn(txn), _)) = self.look_up(Some(flow), identity, Op::Txn(txn)).await else {
+        let Ok((Response::Txn(txn), _)) = self.look_up(Some(flow), identity, Op::Txn(txn), bytes).await
+        else {
             return None;
         };
         let [TxnOpResponse::Range(range)] = &txn.responses[..] else { return None };

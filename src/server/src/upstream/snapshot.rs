@@ -17,6 +17,7 @@ use tokio::task::spawn_blocking;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
+use crate::admission::budget::memory_budget;
 use crate::admission::stream_limit::Share;
 use crate::api::errors::{client_error, node_error};
 use crate::api::version::CLUSTER_VERSION;
@@ -35,6 +36,9 @@ const PIECE_BYTES: u64 = 1 << 20;
 /// How many bytes a downloaded snapshot may have besides its keys and values, for sessions, leases and deletions.
 /// Without a limit, a replica could fill the gateway's disk.
 const MAX_BESIDES_KEYS: u64 = 1 << 30;
+
+/// A gateway loads a store only if the store takes at most this fraction of the gateway's memory.
+const VERIFIED_STORE_DIVISOR: u64 = 3;
 
 /// The stream of responses that carries a snapshot to a client.
 pub(crate) type SnapshotResponses = ReceiverStream<Result<SnapshotResponse, Status>>;
@@ -95,16 +99,23 @@ fn send_as_etcd(store: &Store, origin: &BackupOrigin, sink: &mut SnapshotSink) -
 /// Downloads a snapshot from the cluster, and streams it to a gateway's caller.
 ///
 /// The snapshot is buffered in a temporary file, so that it can be verified before any of it is sent. `turn` is
-/// held until the file is complete.
+/// held until the file is complete. To verify a snapshot under BFT, the gateway has to load the store.
 pub(super) async fn relay(
     client: &Client,
     cluster_id: u64,
+    is_byzantine: bool,
     permit: Share,
     turn: OwnedMutexGuard<()>,
 ) -> Result<SnapshotResponses, Status> {
     let cluster = client.maintenance().await.map_err(client_error)?;
     let size = cluster.sizes().await.map(|[size, _]| size.unsigned_abs());
     let size = size.ok_or_else(|| Status::unavailable("too few nodes report the size of the store"))?;
+    if is_byzantine && size > memory_budget() / VERIFIED_STORE_DIVISOR {
+        return Err(Status::resource_exhausted(format!(
+            "to verify a snapshot of this store, the gateway needs {} MiB of memory: give it more, or use `backup save`",
+            (size * VERIFIED_STORE_DIVISOR).div_ceil(1 << 20)
+        )));
+    }
     let mut sources = client.download().await.map_err(client_error)?;
     let runtime = runtime::Handle::current();
     Ok(respond(permit, move |sink| {

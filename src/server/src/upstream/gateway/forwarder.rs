@@ -9,7 +9,7 @@ use consensusctl_client::proto::pb::etcdserverpb as pb;
 use consensusctl_client::proto::{Header, Reason};
 use consensusctl_client::{Client, Error};
 use consensusctl_core::NodeId;
-use consensusctl_kv::{AuthOp, Command, KvError, Op, RangeRequest, Renewal, Response};
+use consensusctl_kv::{AuthOp, Command, KvError, Op, Renewal};
 use consensusctl_telemetry::Histogram;
 use tokio::time::Instant;
 use tonic::Status;
@@ -111,18 +111,17 @@ impl Forwarder {
         Ok((reply.map_err(store_error)?, self.base_header()))
     }
 
-    /// Reads a range of keys if the result is small.
-    ///
-    /// Returns `None` if the result may be large. The caller must then use [`execute`](Self::execute) instead.
-    pub(super) async fn read_if_small(
+    /// Reads linearizably, and fails instead of receiving a result of more than `max_bytes`.
+    pub(super) async fn read_within(
         &self,
         identity: &UserIdentity,
-        range: RangeRequest,
-    ) -> Result<Option<(Response, Header)>, Status> {
+        op: Op,
+        max_bytes: usize,
+    ) -> ExecuteResult {
         let began = Instant::now();
-        let range = self.client_for(identity).get_if_small(range).await.map_err(client_error)?;
+        let reply = self.client_for(identity).read_within(op, max_bytes).await.map_err(client_error)?;
         self.requests.add(began.elapsed());
-        Ok(range.map(|range| (Response::Range(range), self.base_header())))
+        Ok((reply.map_err(store_error)?, self.base_header()))
     }
 
     /// The remaining time of a lease.

@@ -40,7 +40,8 @@ impl MaintenanceOps for GatewayMaintenance<'_> {
 
     async fn snapshot(&self, _pinned: Option<Digest>, slot: Share) -> Result<SnapshotResponses, Status> {
         let turn = Arc::clone(&self.upstream.downloading).lock_owned().await;
-        snapshot::relay(&self.client, self.upstream.stream_header().cluster_id, slot, turn).await
+        let config = &self.upstream.forwarder.config;
+        snapshot::relay(&self.client, config.cluster_id, config.orders_reads(), slot, turn).await
     }
 
     async fn move_leader(&self, to: NodeId) -> Result<(), Status> {

@@ -21,11 +21,9 @@ use std::time::Duration;
 
 use consensusctl_client::Client;
 use consensusctl_client::proto::pb::etcdserverpb as pb;
-use consensusctl_client::proto::{Bearer, Header};
+use consensusctl_client::proto::{Bearer, Header, LARGE_RESULT};
 use consensusctl_coordination::Availability;
-use consensusctl_kv::{
-    Action, AlarmOp, CatchUpRead, Command, Credential, MAX_RESULT_BYTES, Op, RangeRequest, Renewal,
-};
+use consensusctl_kv::{Action, AlarmOp, CatchUpRead, Command, Credential, KvError, Op, Renewal};
 use consensusctl_node::NodeError;
 use consensusctl_telemetry::AlarmReport;
 use feed::Feed;
@@ -48,8 +46,10 @@ use super::no_space::SpaceAlarm;
 use super::read_points::ReadPoints;
 use super::reports::Reporting;
 use super::store::{CallerAccess, RequestTicket, StoreAccess};
-use crate::admission::Admission;
-use crate::admission::connection_slots::ConnectionMemory;
+use crate::admission::connection_slots::{ConnectionMemory, ConnectionSlots};
+use crate::admission::fair_queue::FairQueue;
+use crate::admission::result_queue::capacity_for_results;
+use crate::admission::work::Work;
 use crate::api::errors::{ExecuteResult, client_error, store_error_of};
 use crate::api::flow::Flow;
 use crate::node::alarm_report;
@@ -70,7 +70,10 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The [`Upstream`] of a gateway, which reaches the store as a client of the cluster.
 pub(crate) struct GatewayUpstream {
     forwarder: Arc<Forwarder>,
-    admission: Arc<Admission>,
+    /// The memory for results that are being received from the cluster, in bytes.
+    fetches: FairQueue,
+    /// The size in bytes above which a result has to be read in pages.
+    max_result_bytes: usize,
     feed: Feed,
     read_points: Arc<ReadPoints>,
     space_alarm: SpaceAlarm,
@@ -81,14 +84,16 @@ pub(crate) struct GatewayUpstream {
 impl GatewayUpstream {
     /// Creates the upstream of a gateway, and starts the task behind its [`ReadPoints`]. Must be called within a tokio
     /// runtime.
-    pub(crate) fn start(config: GatewayConfig, admission: Arc<Admission>) -> Upstream {
+    pub(crate) fn start(config: GatewayConfig, work: Work) -> Upstream {
         let cluster_id = config.cluster_id;
-        let feed = Feed::new(config.watcher.clone(), admission.work.clone(), config.orders_reads());
+        let feed = Feed::new(config.watcher.clone(), work, config.orders_reads());
         let forwarder = Arc::new(Forwarder::new(config));
         let read_points = ReadPoints::start(forwarder.clone());
+        let slots = ConnectionSlots::of_this_process();
         let this = Arc::new(Self {
             forwarder,
-            admission,
+            fetches: FairQueue::new(capacity_for_results(slots.limit())),
+            max_result_bytes: slots.max_result_bytes(),
             feed,
             read_points: Arc::clone(&read_points),
             space_alarm: SpaceAlarm::default(),
@@ -114,40 +119,51 @@ impl GatewayUpstream {
         answer
     }
 
-    /// How many bytes must be reserved to receive the result of a range; `None` if the read needs no reservation.
-    fn bytes_to_reserve(&self, range: &RangeRequest) -> Option<usize> {
-        let may_be_large = !range.range_end.is_empty() && !range.count_only && range.limit != 1;
-        let max_keys = usize::try_from(range.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
-        let max_bytes = max_keys.saturating_mul(self.forwarder.config.settings.max_request_bytes);
-        may_be_large.then_some(max_bytes.min(MAX_RESULT_BYTES))
+    /// How many bytes must be reserved to receive the result of a read; `None` if the result is small, or if it comes
+    /// from the log, where nothing can limit it.
+    fn bytes_to_reserve(&self, op: &Op) -> Option<usize> {
+        let config = &self.forwarder.config;
+        let max_values = match op {
+            Op::Range(range) if range.count_only => return None,
+            Op::Range(range) if !range.range_end.is_empty() => {
+                usize::try_from(range.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX)
+            }
+            _ if config.orders_reads() => return None,
+            Op::Range(_) => 1,
+            Op::Txn(_) => usize::MAX,
+            _ => return None,
+        };
+        Some(max_values.saturating_mul(config.settings.max_request_bytes).min(self.max_result_bytes))
     }
 
-    /// Reads a range, after reserving `result_bytes` of memory for the result.
+    /// Reads, after reserving `result_bytes` of memory for the result.
     ///
     /// If that much memory is not available, first tries the read with a small size limit, so that small results need
     /// not wait. Reservations keep many concurrent large reads from exhausting the gateway's memory and all timing out.
     async fn read_with_reservation(
         &self,
         caller: &dyn CallerAccess,
-        range: &RangeRequest,
+        op: &Op,
         bytes: usize,
         result_bytes: usize,
     ) -> ExecuteResult {
         let flow = caller.flow().await?;
-        let op = Op::Range(range.clone());
-        let reserve = || self.admission.fetches.acquire_many(&flow, result_bytes);
-        let _reservation = if let Some(reservation) = reserve().now_or_never() {
-            reservation
-        } else {
-            let RequestTicket { identity, permit, .. } = caller.admit(&op, bytes).await?;
-            if let Some(answer) = self.forwarder.read_if_small(&identity, range.clone()).await? {
-                return Ok(answer);
-            }
-            drop(permit);
-            reserve().await
+        let reserve = || self.fetches.acquire_many(&flow, result_bytes);
+        let read_within = async |max_bytes| {
+            let ticket = caller.admit(op, bytes).await?;
+            let guard = self.read_points.guard(op, ticket.permit.as_ref());
+            let answer = self.forwarder.read_within(&ticket.identity, op.clone(), max_bytes).await;
+            guard.on_answer(&answer);
+            answer
         };
-        let ticket = caller.admit(&op, bytes).await?;
-        self.read(op, ticket).await
+        let _reservation = match reserve().now_or_never() {
+            Some(reservation) => reservation,
+            None => match read_within(LARGE_RESULT).await {
+                Err(status) if store_error_of(&status) == Some(KvError::ResultTooLarge) => reserve().await,
+                answer => return answer,
+            },
+        };
+        read_within(self.max_result_bytes).await
     }
 
     /// Authenticates a caller, and returns the client that acts for the caller.
@@ -182,9 +198,8 @@ impl StoreAccess for GatewayUpstream {
         op: &'a Op,
         bytes: usize,
     ) -> Option<BoxFuture<'a, ExecuteResult>> {
-        let Op::Range(range) = op else { return None };
-        let result_bytes = self.bytes_to_reserve(range)?;
-        Some(Box::pin(self.read_with_reservation(caller, range, bytes, result_bytes)))
+        let result_bytes = self.bytes_to_reserve(op)?;
+        Some(Box::pin(self.read_with_reservation(caller, op, bytes, result_bytes)))
     }
 
     async fn remaining_time(&self, caller: &dyn CallerAccess, renewal: Renewal) -> Result<Duration, Status> {

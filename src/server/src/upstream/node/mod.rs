@@ -15,7 +15,7 @@ use consensusctl_core::transport::Subject;
 use consensusctl_core::{self as consensus, Encode as _, FaultModel};
 use consensusctl_kv::{
     Action, Alarm, AlarmKind, CatchUpRead, Command, Compacted, Credential, KeyRange, Op, Payload, Renewal,
-    RevisionPart, Store, WATCH_RESPONSE_BYTES,
+    RevisionPart, SCAN_UNITS, Store, WATCH_RESPONSE_BYTES,
 };
 use consensusctl_node::CLIENT_THREADS;
 use consensusctl_telemetry::{Limit, Usage};
@@ -33,7 +33,7 @@ use super::read_points::{ReadPointSource, ReadPoints};
 use super::store::{CallerAccess, RequestTicket, StoreAccess};
 use crate::admission::connection_slots::ConnectionMemory;
 use crate::admission::fair_queue::Permit;
-use crate::admission::work::{JOB_UNITS, Lane, Work};
+use crate::admission::work::{Lane, Work};
 use crate::api::errors::{ExecuteResult, node_error};
 use crate::api::flow::Flow;
 use crate::node::Handle;
@@ -42,6 +42,10 @@ use crate::node::renewals::{is_renewal, renew_at_leader};
 
 /// How often a starting node checks whether it can attempt its first linearizable read.
 const START_POLL_INTERVAL: Duration = Duration::from_millis(25);
+
+/// The weight of a read of past changes. Two fill their lane, because linearizable reads of ranges wait behind them on
+/// the query thread.
+const PAST_READ_UNITS: usize = 32 * SCAN_UNITS;
 
 /// The [`Upstream`] of a node, which serves requests through the node's own replica.
 pub(crate) struct NodeUpstream {
@@ -188,8 +192,7 @@ async fn read_past<T: Send + 'static>(
     flow: &Flow,
     read: impl FnOnce(&Store) -> T + Send + 'static,
 ) -> Result<T, Status> {
-    // Only a few at a time, because linearizable reads of ranges wait behind them on the query thread.
-    let _permit = work.admit(Lane::LocalScans, flow, JOB_UNITS, 0).await;
+    let _permit = work.admit(Lane::LocalScans, flow, PAST_READ_UNITS, 0).await;
     node.scan(move |state| read(state)).await.map_err(node_error)
 }
 
