@@ -47,6 +47,9 @@ const WITHOUT_ARGUMENTS: &[&str] = &[
 const FOR_OPERATORS: [&str; 6] =
     ["MemberAdd", "MemberUpdate", "MemberRemove", "MoveLeader", "MemberPromote", "AuthEnable"];
 
+const FAST_PATH: [&str; 7] =
+    ["Range", "Put", "Txn", "DeleteRange", "LeaseGrant", "LeaseRevoke", "LeaseTimeToLive"];
+
 /// What a call waits for when it is cancelled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Wait {
@@ -211,9 +214,8 @@ async fn begin_and_cancel(
     wait: Wait,
 ) {
     let started = || metric(address, "grpc_server_started_total");
-    // A node may count a call of the service `KV` only once the call's message has arrived.
-    let is_counted =
-        |method: &MethodDescriptor| wait != Wait::Message || method.parent_service().name() != "KV";
+    // A node counts a call on the fast path only once the call's message has arrived.
+    let is_counted = |method: &MethodDescriptor| wait != Wait::Message || !FAST_PATH.contains(&method.name());
     let all_started = started() + requests.iter().filter(|(method, _)| is_counted(method)).count();
     let mut calls = JoinSet::new();
     for (method, request) in requests {
