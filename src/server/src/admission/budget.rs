@@ -33,6 +33,10 @@ const MEMORY_PER_STREAM: usize = 40 << 10;
 /// The budget that allows the hashing of one password, which takes 19 MiB, in bytes.
 const MEMORY_PER_LOGIN: u64 = 128 << 20;
 
+/// The memory for calls that allows a gateway one read of past changes, in bytes. Such a read buffers a few responses from
+/// every replica.
+const MEMORY_PER_PAST_READ: usize = 16 << 20;
+
 /// How many times fewer streams are allowed of methods that no fleet of clients uses, such as reflection.
 const RARE_STREAM_DIVISOR: usize = 6;
 
@@ -62,6 +66,11 @@ pub(super) fn max_connections(budget: u64) -> u64 {
 /// How many passwords or tokens a server may check at a time: at most two, because each password also takes a processor.
 pub(super) fn max_logins(budget: u64) -> usize {
     (budget / MEMORY_PER_LOGIN).clamp(1, 2) as usize
+}
+
+/// How many reads of past changes a gateway may make at a time. Each occupies a stream on every replica.
+pub(crate) fn max_past_reads(call_memory: usize) -> usize {
+    (call_memory / MEMORY_PER_PAST_READ).clamp(1, 16)
 }
 
 /// How many streams of watches, of keep-alives and of observers a server may have, each.

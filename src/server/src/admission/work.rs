@@ -62,7 +62,7 @@ impl Lane {
     }
 
     /// The work that the calls of this lane may have in progress together.
-    const fn capacity(self) -> usize {
+    pub(crate) const fn capacity(self) -> usize {
         match self {
             Self::Commands => 4 * SCAN_UNITS,
             _ => 64 * SCAN_UNITS,

@@ -10,13 +10,14 @@ use std::time::Duration;
 
 use consensusctl_client::{Client, WatchEnd, WatchScope};
 use consensusctl_kv::{
-    Action, AuthOp, AuthResult, CatchUpRead, Change, Changes, KeyRange, KvError, MissedChanges, SCAN_UNITS,
-    Update, WATCH_RESPONSE_BYTES,
+    Action, AuthOp, AuthResult, CatchUpRead, Change, Changes, KeyRange, KvError, MissedChanges, Update,
+    WATCH_RESPONSE_BYTES,
 };
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
+use crate::admission::budget::max_past_reads;
 use crate::admission::connection_slots::{ConnectionMemory, ConnectionSlots};
 use crate::admission::work::{Lane, Work};
 use crate::api::errors::{CallKind, client_error, deadline_exceeded, store_error_of};
@@ -33,9 +34,6 @@ const FEED_BYTES: usize = 4 << 20;
 
 /// The size of the largest revision that a read of past changes takes without a reservation, in bytes.
 const UNRESERVED_BYTES: usize = 512 << 10;
-
-/// The weight of a read of past changes, which occupies a stream on every replica.
-const PAST_READ_UNITS: usize = 4 * SCAN_UNITS;
 
 /// By which factor a read of past changes raises its limit after a revision has exceeded it.
 const LIMIT_GROWTH: usize = 8;
@@ -158,8 +156,10 @@ impl Feed {
         let until = self.publisher.through();
         Box::pin(async move {
             let CatchUpRead { keys, from, prev_kv } = read;
+            let call_memory = ConnectionSlots::of_this_process().limit();
+            let units = Lane::LocalScans.capacity().div_ceil(max_past_reads(call_memory));
             let read_up_to = async |max_revision_bytes| {
-                let _permit = feed.work.admit(Lane::LocalScans, &flow, PAST_READ_UNITS, 0).await;
+                let _permit = feed.work.admit(Lane::LocalScans, &flow, units, 0).await;
                 let scope = WatchScope { keys: keys.clone(), prev_kv, max_revision_bytes };
                 Ok::<_, Status>(read_past(&feed.client, scope, from, until).await.map(MissedChanges::Changes))
             };
@@ -168,7 +168,7 @@ impl Feed {
             let Some(memory) = memory else { return past };
             // Half of the memory for calls is reserved at most. The copies of further replicas fit into the other half.
             let copies = if feed.is_byzantine { 2 } else { 1 };
-            let room = ConnectionSlots::of_this_process().limit() / 2 / copies;
+            let room = call_memory / 2 / copies;
             let most = room.min(WatchScope::of(KeyRange::ALL).max_revision_bytes);
             while matches!(past, Ok(Err(WatchEnd::TooLarge { .. }))) && limit < most {
                 limit = most.min(limit * LIMIT_GROWTH);
