@@ -5,6 +5,8 @@ use std::process::ExitCode;
 use std::thread;
 use std::time::Duration;
 
+use mimalloc::{option_set, sys};
+
 /// The global allocator.
 ///
 /// Nodes constantly allocate and free small buffers, often on different threads. mimalloc does that much faster than
@@ -15,14 +17,9 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// How long the allocator keeps free memory, in case it is needed again.
 const PURGE_DELAY: Duration = Duration::from_secs(1);
 
-/// The id of the allocator option `mi_option_page_reclaim_on_free` in `mimalloc.h`.
-///
-/// With this option, a thread reclaims a memory page when it frees a block in it. The program turns the option off
-/// because an idle thread would keep such a page, even after the snapshot thread has freed all its other blocks.
-const RECLAIM_ON_FREE: c_int = 35;
-
-/// The id of the allocator option `mi_option_purge_delay` in `mimalloc.h`, which holds [`PURGE_DELAY`] in milliseconds.
-const PURGE_DELAY_MS: c_int = 15;
+/// The smallest stretch of free memory that the allocator returns. By default, it returns only whole huge pages, of
+/// which a heap with scattered live blocks has few.
+const MIN_PURGE_KIB: c_long = 64;
 
 /// With a memory budget below this size, the process saves memory at the cost of speed. Free memory and unused parts of
 /// huge pages would take a quarter of a budget of 128 MiB.
@@ -34,16 +31,6 @@ const TIGHT_BUDGET_BYTES: usize = 512 << 20;
 /// addresses.
 const SMALL_HEAP_BYTES: usize = 256 << 20;
 
-#[expect(unsafe_code, reason = "the allocator's crate does not wrap these functions")]
-unsafe extern "C" {
-    /// Returns memory to the system that has been free for [`PURGE_DELAY`]; with `force`, all that is free.
-    safe fn mi_collect(force: bool);
-    /// Sets the default value of a mimalloc option. An environment variable for the option takes precedence.
-    safe fn mi_option_set_default(option: c_int, value: c_long);
-    #[cfg(test)]
-    safe fn mi_option_get(option: c_int) -> c_long;
-}
-
 /// Periodically makes the allocator return unused memory to the operating system. Never returns.
 ///
 /// On its own, the allocator does this only during later deallocations. A node that goes idle after a restart or a
@@ -52,7 +39,7 @@ fn return_free_memory() {
     loop {
         #[expect(clippy::disallowed_methods, reason = "this thread has nothing else to do")]
         thread::sleep(PURGE_DELAY);
-        mi_collect(false);
+        mimalloc::collect(false);
     }
 }
 
@@ -85,11 +72,18 @@ fn keep_in_small_pages(_bytes: usize) {}
 
 fn configure_allocator() {
     keep_in_small_pages(SMALL_HEAP_BYTES);
-    mi_option_set_default(RECLAIM_ON_FREE, -1);
+    // A thread that reclaimed a page by freeing a block in it would keep the page while it is idle, even after the
+    // snapshot thread has freed all its other blocks.
+    option_set(sys::mi_option_page_reclaim_on_free, -1);
+    // By default, free pages wait for a multiple of the delay.
+    option_set(sys::mi_option_arena_purge_mult, 1);
+    option_set(sys::mi_option_arena_purge_min_size, MIN_PURGE_KIB);
     if consensusctl_cli::memory_budget() < TIGHT_BUDGET_BYTES as u64 {
         // The whole heap is smaller than that.
         keep_in_small_pages(TIGHT_BUDGET_BYTES);
-        mi_option_set_default(PURGE_DELAY_MS, 0);
+        option_set(sys::mi_option_purge_delay, 0);
+    } else {
+        option_set(sys::mi_option_purge_delay, PURGE_DELAY.as_millis() as c_long);
     }
     // Without this thread, the program only takes more memory.
     let _ = thread::Builder::new().name("allocator".to_owned()).spawn(return_free_memory);
@@ -119,11 +113,4 @@ fn main() -> ExitCode {
     let protocols = &consensusctl_protocols::BUILT_IN;
     let commit = option_env!("CONSENSUSCTL_COMMIT");
     consensusctl_cli::run(consensusctl_cli::Program { protocols, commit })
-}
-
-#[test]
-fn the_options_are_between_their_neighbours_in_this_version_of_the_allocator() {
-    let defaults_around = |option: c_int| [-1, 0, 1].map(|offset| mi_option_get(option + offset));
-    assert_eq!(defaults_around(RECLAIM_ON_FREE), [10_000, 0, 2]);
-    assert_eq!(defaults_around(PURGE_DELAY_MS), [1, 1000, 0]);
 }

@@ -26,6 +26,8 @@ jobs:
       - name: Install the tools
         if: runner.os == 'Linux'
         run: sudo apt-get update && sudo apt-get install --yes umoci debootstrap
+      - name: Install Rust
+        run: rustup default 1.100
       - name: Build
         run: deploy/release
       - name: Install each file in a minimal Debian
