@@ -51,7 +51,7 @@ fn each_lesson_is_the_same_in_ten_runs_at_once() {
         );
         assert!(runs[0].lines().all(|line| line.chars().count() <= 100), "{}", runs[0]);
     }
-    assert!(lab.processes().is_empty());
+    assert_eq!(lab.processes(), [] as [u32; 0]);
 }
 
 #[test]

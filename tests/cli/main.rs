@@ -1,7 +1,5 @@
 //! The command line: what each command prints and returns, also for wrong input.
 
-#![expect(clippy::unwrap_used, reason = "tests panic on anything unexpected")]
-
 mod bench;
 mod check;
 mod first_steps;

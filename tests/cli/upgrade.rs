@@ -52,7 +52,6 @@ fn versions(lab: &Lab) -> Vec<Version> {
 /// Lets several clients write and read one key until `is_over`. Every call must succeed, and the history must be
 /// linearizable.
 #[expect(clippy::disallowed_methods, reason = "a history is in real time")]
-#[expect(clippy::print_stdout, reason = "says how large the load was")]
 async fn run_checked_load(lab: &Lab, is_over: impl Fn() -> bool) {
     let dir = StateDir::new(Some(lab.state_dir())).unwrap().cluster(&lab.name).unwrap();
     let connector = Connector::to_local(&dir).unwrap();

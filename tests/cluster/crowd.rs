@@ -4,7 +4,6 @@
 //! cargo test --release --test cluster crowd:: -- --ignored --nocapture --test-threads 1
 //! ```
 
-#![expect(clippy::print_stdout, reason = "says how large the crowd was")]
 #![expect(clippy::disallowed_methods, reason = "the faults come at certain times")]
 
 use std::collections::BTreeMap;

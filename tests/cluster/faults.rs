@@ -7,7 +7,7 @@ fn partition_without_quorum(mode: Mode) {
     lab.put("a", "1");
     lab.run(&["partition", "1", "2", "3", "4", "5"]).ok();
     let shown = lab.run(&["partition", "show"]).ok();
-    assert!(!shown.stdout.trim().is_empty());
+    assert_ne!(shown.stdout.trim(), "");
 
     // Writes are refused in time, with a reason.
     let others = ["2, 3, 4, 5", "1, 3, 4, 5", "1, 2, 4, 5", "1, 2, 3, 5", "1, 2, 3, 4"];

@@ -4,11 +4,7 @@
 //!
 //! `INTERRUPTED_ROUNDS` sets the number of interruptions for each protocol; the default is 150.
 
-#![expect(
-    clippy::print_stdout,
-    clippy::disallowed_methods,
-    reason = "prints a summary, and waits for moments"
-)]
+#![expect(clippy::disallowed_methods, reason = "waits for moments")]
 
 use std::collections::BTreeSet;
 use std::process::Stdio;

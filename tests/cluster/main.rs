@@ -1,7 +1,5 @@
 //! Real clusters under faults, membership changes and restarts.
 
-#![expect(clippy::unwrap_used, reason = "tests panic on anything unexpected")]
-
 mod alarms;
 mod backup;
 mod bft;

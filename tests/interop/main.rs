@@ -1,7 +1,5 @@
 //! Other programs against a cluster: etcd and its clients, Patroni, Prometheus, a browser.
 
-#![expect(clippy::unwrap_used, reason = "tests panic on anything unexpected")]
-
 mod as_etcd;
 mod browser;
 mod certificates;

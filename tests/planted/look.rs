@@ -3,8 +3,6 @@
 //! runs or states and the CPU time, and exits with 3 if it was caught.
 //! `tests/planted/run` and `tests/coverage/run` build and call it.
 
-#![expect(clippy::print_stdout, clippy::print_stderr, reason = "prints a row of the table")]
-
 use std::process::ExitCode;
 
 use consensusctl_pbft::Pbft;

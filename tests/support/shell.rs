@@ -61,7 +61,6 @@ impl Shell {
     }
 
     /// Asks `doctor` until `select` accepts its report. Prints each report that differs from the previous one.
-    #[expect(clippy::print_stdout, reason = "a failed test shows what was found instead")]
     fn await_report<T>(&self, what: &str, select: impl Fn(&Value, &[Value]) -> Option<T>) -> T {
         let mut previous = String::new();
         eventually(what, || {
@@ -96,7 +95,6 @@ impl Shell {
         });
     }
 
-    #[expect(clippy::print_stdout, reason = "a failed test shows how far it has come")]
     pub(crate) fn follow(mut self, script: &str) {
         let mut hint = String::new();
         let mut finding = Value::Null;

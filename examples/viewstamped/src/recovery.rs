@@ -23,7 +23,7 @@ pub(crate) fn replay(
     checkpoint: Option<&SnapshotMeta>,
     records: impl Iterator<Item = (Lsn, Record)>,
 ) -> Replayed {
-    let log = checkpoint.map(Log::after).unwrap_or_default();
+    let log = checkpoint.map_or_default(Log::after);
     let mut state =
         Replayed { view: View::ZERO.next(), last_normal_view: View::ZERO, commit_number: log.base(), log };
     for (lsn, record) in records {

@@ -199,7 +199,7 @@ fn unexplained(run: &ClassifiedHistory<'_>, knowledge: &Knowledge, gap: i64) -> 
         key_value(kv)
     );
     let mut involved = vec![witness];
-    let value = Some(&kv.value).filter(|_| proof.observation.value && !proof.creation);
+    let value = (proof.observation.value && !proof.creation).then_some(&kv.value);
     let wrote_the_same = |op: &&PlacedOp<'_>| {
         let writes = Footprint::of(&op.operation.op).writes;
         writes.iter().any(|(span, effect)| {

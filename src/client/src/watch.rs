@@ -3,7 +3,6 @@
 //! A watch outlives the nodes that serve it: if a connection ends, it continues at the same or another node, with the
 //! first revision that it has not seen. So it returns every change once, in order.
 
-use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
@@ -204,7 +203,7 @@ async fn try_to_follow(
     seen: &SeenRevision,
     budget: &WatchBudget,
     reports: &mpsc::Sender<WatchReport>,
-) -> Result<Infallible, Ended> {
+) -> Result<!, Ended> {
     let (requests, stream) = mpsc::channel(2);
     let create = pb::WatchCreateRequest {
         key: scope.keys.key.clone(),
@@ -237,7 +236,7 @@ async fn report_changes(
     seen: &SeenRevision,
     budget: &WatchBudget,
     reports: &mpsc::Sender<WatchReport>,
-) -> Result<Infallible, Ended> {
+) -> Result<!, Ended> {
     let mut progress = interval(PROGRESS_INTERVAL);
     progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut silence = Instant::now() + SILENCE_TIMEOUT;

@@ -165,7 +165,7 @@ pub fn node_config(config: &ClusterConfig, start: NodeStart) -> Result<ServerCon
 /// Many systems resolve a host's own name to a loopback address, such as Debian's `127.0.1.1`, at which no other host can
 /// connect. A member with such a name listens on all interfaces, unless the `members` are all on this host.
 fn reachable_at(address: &str, members: &[MemberConfig]) -> String {
-    let resolve = |address: &str| address.to_socket_addrs().map(Vec::from_iter).unwrap_or_default();
+    let resolve = |address: &str| address.to_socket_addrs().map_or_default(Vec::from_iter);
     let is_loopback = |socket: &SocketAddr| socket.ip().is_loopback();
     if address.parse::<SocketAddr>().is_ok() || address.starts_with("localhost:") {
         return address.to_owned();

@@ -4,7 +4,6 @@
 //! stored. No cluster can be faster.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::future::{Ready, ready};
 use std::net::Ipv4Addr;
 use std::pin::Pin;
@@ -71,10 +70,10 @@ impl UnaryService<()> for EchoService {
 
 impl Service<http::Request<Body>> for EchoService {
     type Response = http::Response<Body>;
-    type Error = Infallible;
-    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Infallible>> + Send>>;
+    type Error = !;
+    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, !>> + Send>>;
 
-    fn poll_ready(&mut self, _context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _context: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 

@@ -76,7 +76,7 @@ pub(crate) fn kind(number: u64, load: &Load) -> Range<u64> {
 
 /// Lists the Kubernetes objects of each kind in turn, forever, and records the latency of each listing.
 pub(crate) async fn keep_listing(caller: &Caller, shared: &LoadState) {
-    for number in 0.. {
+    for number in 0..=u64::MAX {
         let started = Instant::now();
         let listed = list(caller, kind(number, &shared.load)).await;
         shared.record_list(started.elapsed(), listed);

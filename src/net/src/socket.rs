@@ -28,7 +28,7 @@ impl SocketStatistics {
     /// keeps the socket open, so drop it together with the socket.
     pub(crate) fn of(socket: &impl AsFd) -> (Self, Option<Arc<OwnedFd>>) {
         let guard = socket.as_fd().try_clone_to_owned().ok().map(Arc::new);
-        (Self(guard.as_ref().map(Arc::downgrade).unwrap_or_default()), guard)
+        (Self(guard.as_ref().map_or_default(Arc::downgrade)), guard)
     }
 
     pub(crate) fn read(&self) -> Option<Segments> {

@@ -120,7 +120,7 @@ impl NodeConfig {
                 credentials: Credentials::of(Subject::Node(*id), &certificate).map_err(io::Error::other)?,
                 advertised: BTreeMap::new(),
                 clients: ClientPolicy::default(),
-                keys: secrets.get(id).map(keys).unwrap_or_default(),
+                keys: secrets.get(id).map_or_default(keys),
                 data_dir: dir.join(format!("node-{id}")),
                 create: Some(DataId::BOOTSTRAP),
                 launch: Launch::Supervised,

@@ -358,7 +358,7 @@ impl NodeStatus {
                 } else {
                     link.dial_error.as_ref().map(ToString::to_string)
                 };
-                let why = why.map(|why| format!(": {why}")).unwrap_or_default();
+                let why = why.map_or_default(|why| format!(": {why}"));
                 report(ProblemKind::PeerLost(*peer), Some(format!("does not hear node {peer}{why}")));
                 continue;
             }

@@ -200,7 +200,6 @@ impl Terms {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use consensusctl_core::Message as _;
     use consensusctl_core::testing::ToyMessage;
 
     use super::*;

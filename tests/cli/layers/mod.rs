@@ -153,7 +153,7 @@ fn tests_comments_and_strings_import_nothing() {
 fn a_reason_allows_a_pair_but_no_longer_cycle() {
     let import = "use super::a::A;";
     let reason = "//! `a` and `b` import each other,\n//! because their types nest.";
-    assert!(example_cycles(reason, import, "").is_empty());
-    assert!(!example_cycles("//! `a` and `b` import each other.", import, "").is_empty());
+    assert_eq!(example_cycles(reason, import, ""), [] as [String; 0]);
+    assert_ne!(example_cycles("//! `a` and `b` import each other.", import, ""), [] as [String; 0]);
     assert_eq!(example_cycles(reason, "use super::{a::A, c::C};", import)[0], "a -> b -> c -> a");
 }

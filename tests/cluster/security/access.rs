@@ -224,7 +224,7 @@ impl Principal {
                 Err(status) if status.code() == tonic::Code::Unimplemented => return None,
                 answer => answer.map(|SummarizeResponse { summary, .. }| {
                     let is_it = |error: &KvError| ReadSummary::of(Err(*error), 1000).to_bytes() == summary;
-                    KvError::ALL.into_iter().find(is_it).map(|error| error.to_string()).unwrap_or_default()
+                    KvError::ALL.into_iter().find(is_it).map_or_default(|error| error.to_string())
                 }),
             }
         } else {
@@ -262,7 +262,7 @@ impl Principal {
 fn post(address: &str, token: Option<&str>, path: &str, body: &Value) -> BufReader<TcpStream> {
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-    let token = token.map(|token| format!("Authorization: {token}\r\n")).unwrap_or_default();
+    let token = token.map_or_default(|token| format!("Authorization: {token}\r\n"));
     let body = body.to_string();
     write!(stream, "POST /v3/{path} HTTP/1.0\r\n{token}Content-Length: {}\r\n\r\n{body}", body.len())
         .unwrap();

@@ -92,7 +92,6 @@ fn cluster_with_all_files(protocol: &'static str) -> Lab {
 /// Damages and repairs the files of a node, and checks that no data is lost.
 ///
 /// A case consists of a file, a kind of damage, and whether the node is running. Only every `stride`th case is tried.
-#[expect(clippy::print_stdout, reason = "a failed test shows its case")]
 fn damage_files(protocol: &'static str, stride: usize) {
     let lab = cluster_with_all_files(protocol);
     let cluster_dir = lab.state_dir().join("lab");

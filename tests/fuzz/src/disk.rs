@@ -235,8 +235,9 @@ pub(crate) fn etcd_snapshot_seeds() -> Vec<Vec<u8>> {
         let origin = BackupOrigin { cluster_id: 1, protocol: "raft".to_owned(), may_be_behind: false };
         let mut file = Vec::new();
         SnapshotFile::new(&state, &origin).write(&mut file).unwrap();
-        let trim = |page: &[u8]| page[..=page.iter().rposition(|byte| *byte != 0).unwrap_or(0)].to_vec();
-        join(&file.chunks_exact(PAGE_BYTES).map(trim).collect::<Vec<_>>())
+        let trim =
+            |page: &[u8; PAGE_BYTES]| page[..=page.iter().rposition(|byte| *byte != 0).unwrap_or(0)].to_vec();
+        join(&file.as_chunks().0.iter().map(trim).collect::<Vec<_>>())
     };
     states().map(seed).collect()
 }

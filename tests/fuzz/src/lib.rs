@@ -4,8 +4,6 @@
 //! Its *seeds* are valid inputs, made by the code that writes such data, so they follow all changes of formats. `cargo
 //! test` replays the seeds, and the files in `corpus/`, each of which has once been a finding.
 
-#![expect(clippy::unwrap_used, reason = "a panic is a finding")]
-
 mod disk;
 mod forgery;
 mod listener;

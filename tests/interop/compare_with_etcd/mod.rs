@@ -4,8 +4,6 @@
 //! Calls are random; a failure prints their seed.
 //! `COMPARE_WITH_ETCD_SEEDS=100 cargo test --test interop compare_with_etcd` runs more seeds.
 
-#![expect(clippy::print_stdout, reason = "the tests print a summary")]
-
 mod json;
 mod services;
 mod users;

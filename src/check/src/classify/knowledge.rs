@@ -192,8 +192,7 @@ impl Knowledge {
 
     fn can_make(&self, gap: i64, footprint: &Footprint, proofs: &[KeyProof]) -> bool {
         let proven = proofs.iter().all(|proof| {
-            let value =
-                Some(&proof.observation.kv.value).filter(|_| proof.observation.value && !proof.creation);
+            let value = (proof.observation.value && !proof.creation).then_some(&proof.observation.kv.value);
             footprint.may_put(&proof.observation.kv.key, value)
         });
         let mut spans = footprint.writes.iter().map(|(span, _)| span);

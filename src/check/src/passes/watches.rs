@@ -329,7 +329,7 @@ fn in_full(change: &Change) -> String {
 /// What a watch has asked for, and at which node.
 pub(crate) fn describe_watch(record: &WatchRecord) -> String {
     let WatchRecord { node, request, .. } = record;
-    let node = node.map(|node| format!(" at node {node}")).unwrap_or_default();
+    let node = node.map_or_default(|node| format!(" at node {node}"));
     let from = if request.start_revision > 0 {
         format!("revision {}", request.start_revision)
     } else {

@@ -156,7 +156,7 @@ fn list_facts(out: &mut String, mut facts: Vec<&Fact>, all: usize, clock: Clock)
     facts.sort_by_key(|fact| fact.at);
     out.push_str("<h2>Faults and events</h2>\n<table>\n<tr><th>from<th>until<th>what\n");
     for fact in &facts {
-        let until = fact.until.map(|until| clock.exact(until)).unwrap_or_default();
+        let until = fact.until.map_or_default(|until| clock.exact(until));
         let what = escape(&shortened(&fact.what, 200));
         let _ = writeln!(out, "<tr><td>{}<td>{until}<td>{what}", clock.exact(fact.at));
     }

@@ -58,7 +58,7 @@ fn maps_are_read_alone_in_vectors_and_as_records_and_their_registers_are_indepen
         .join("\n")
     };
     for (open, close) in [("", ""), ("[", "]\n"), ("(", ")")] {
-        assert!(conflict(&format!("{open}{}{close}", maps("1"))).is_empty());
+        assert_eq!(conflict(&format!("{open}{}{close}", maps("1"))), [] as [usize; 0]);
         assert_eq!(conflict(&format!("{open}{}{close}", maps("2"))), [6, 1]);
     }
 }
@@ -192,14 +192,14 @@ fn what_may_change_the_meaning_of_an_event_is_refused_and_not_skipped() {
 fn neighbouring_events_may_have_their_times_swapped() {
     let events = "0 invoke write :value 1 :time 1; 0 ok write :value 1 :time 5; \
         1 invoke read :time 4; 1 ok read :value 1 :time 6";
-    assert!(conflict(&maps(events)).is_empty());
+    assert_eq!(conflict(&maps(events)), [] as [usize; 0]);
 }
 
 #[test]
 fn a_comment_ends_at_a_carriage_return() {
     let stale =
         "0 invoke write :value 1; 0 ok write :value 1; 1 invoke read :value nil; 1 ok read :value nil";
-    assert!(!conflict(&maps(stale).replace('\n', " ; an event\r")).is_empty());
+    assert_ne!(conflict(&maps(stale).replace('\n', " ; an event\r")), [] as [usize; 0]);
 }
 
 proptest! {

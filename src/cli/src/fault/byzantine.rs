@@ -80,7 +80,7 @@ fn list(context: &mut CliContext<'_>, protocol: Option<&str>) -> CliResult {
     }
     let cells = |one: AttackRow| {
         let default = if one.default { " (default)" } else { "" };
-        let aim = one.aim.map(|aim| format!("; --aim {aim}")).unwrap_or_default();
+        let aim = one.aim.map_or_default(|aim| format!("; --aim {aim}"));
         vec![
             one.protocol.to_owned(),
             format!("{}{default}", one.attack_kind),

@@ -58,7 +58,7 @@ mod tests {
     /// make it unfit for pasting.
     fn assert_help_fits(command: &mut Command) {
         let help = command.render_long_help().to_string();
-        let after_help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+        let after_help = command.get_after_help().map_or_default(ToString::to_string);
         let examples = after_help.lines().filter(|line| line.starts_with("  "));
         let too_long: Vec<&str> =
             help.lines().chain(examples).filter(|line| line.chars().count() > 100).collect();

@@ -53,7 +53,7 @@ fn meant_commands(cli: &Command, word: &str, words: &[OsString]) -> Vec<String> 
     let named_group =
         words.iter().skip(1).take_while(|it| *it != word).find_map(|it| cli.find_subcommand(it));
     let candidates = [
-        named_group.map(in_group).unwrap_or_default(),
+        named_group.map_or_default(in_group),
         below(cli, cli.get_name()),
         cli.get_subcommands().flat_map(in_group).collect(),
     ];

@@ -63,7 +63,7 @@ pub(crate) async fn explained<T>(result: Result<T, KvFailure>, connector: &Conne
     };
     let mut explained = explain(&error, &reports, connector.local());
     if reports.iter().any(|report| report.quarantine.is_some()) {
-        let usual = explained.hint.map(|hint| format!("; {hint}")).unwrap_or_default();
+        let usual = explained.hint.map_or_default(|hint| format!("; {hint}"));
         explained.hint = Some(format!("{QUARANTINE}{usual}"));
     }
     Err(explained)

@@ -23,7 +23,7 @@ impl AnyNode {
                 AlarmOp::Disarm(alarm) => (AlarmAction::Deactivate, Some(alarm)),
                 AlarmOp::List => (AlarmAction::Get, None),
             };
-            let pb::AlarmMember { member_id, alarm } = alarm.map(Into::into).unwrap_or_default();
+            let pb::AlarmMember { member_id, alarm } = alarm.map_or_default(Into::into);
             let request = pb::AlarmRequest { action: action.into(), member_id, alarm };
             let send =
                 |connection, request| async move { MaintenanceClient::new(connection).alarm(request).await };

@@ -79,16 +79,16 @@ fn answer(calls: &mut Calls<Toy>, now: Time, from: u64, number: u64) {
 fn nothing_is_sent_before_enough_replicas_are_connected_so_the_call_ends_as_not_executed() {
     let mut calls = calls();
     let mut first = read(&mut calls, at(50));
-    assert!(calls.advance(at(0), 0, |_, _| {}).is_empty());
+    assert_eq!(calls.advance(at(0), 0, |_, _| {}), []);
     assert!(calls.quorum.waits_for_replicas());
     assert_eq!(calls.quorum.deadline(), at(50));
-    assert!(calls.advance(at(50), 0, |_, _| {}).is_empty());
+    assert_eq!(calls.advance(at(50), 0, |_, _| {}), []);
     let error = first.try_recv().unwrap().unwrap_err();
     assert_eq!(error, Error::Unreachable { message: "none of the 4 replicas answers".to_owned() });
 
     let mut second = read(&mut calls, at(100));
-    assert!(calls.advance(at(60), 1, |_, _| {}).is_empty());
-    assert!(calls.advance(at(100), 1, |_, _| {}).is_empty());
+    assert_eq!(calls.advance(at(60), 1, |_, _| {}), []);
+    assert_eq!(calls.advance(at(100), 1, |_, _| {}), []);
     let error = second.try_recv().unwrap().unwrap_err();
     assert!(error.never_executed());
     assert_eq!(error.to_string(), "1 of 4 replicas could be reached, but 2 must agree on the answer");
@@ -99,7 +99,7 @@ fn nothing_is_sent_before_enough_replicas_are_connected_so_the_call_ends_as_not_
 fn calls_that_waited_for_replicas_are_sent_together_once_enough_are_connected() {
     let mut calls = calls();
     let _waiting = [read(&mut calls, at(500)), read(&mut calls, at(500))];
-    assert!(calls.advance(at(0), 1, |_, _| {}).is_empty());
+    assert_eq!(calls.advance(at(0), 1, |_, _| {}), []);
     let sent = calls.advance(at(10), 2, |_, _| {});
     assert_eq!(sent.len(), 2 * 4, "each call to each replica");
     assert!(!calls.quorum.waits_for_replicas());
@@ -236,7 +236,7 @@ fn the_outcome_of_a_write_is_unknown_if_its_incarnation_is_dropped_but_the_next_
     agree(&mut calls, at(1), 1);
     let mut lost = write(&mut calls, at(500));
     calls.advance(at(2), 4, |_, _| {});
-    assert!(agree(&mut calls, at(3), INCARNATION_ENDED).is_empty());
+    assert_eq!(agree(&mut calls, at(3), INCARNATION_ENDED), []);
     let error = lost.try_recv().unwrap().unwrap_err();
     assert!(
         matches!(&error, Error::Unknown { message } if message.starts_with("the replicas have forgotten")),

@@ -18,7 +18,7 @@ impl Maintenance {
             name: user.name.clone(),
             password: user.password.clone(),
         };
-        let request = &user.map(request).unwrap_or_default();
+        let request = &user.map_or_default(request);
         match self.call(|mut auth| async move { auth.authenticate(request.clone()).await }).await {
             Ok(response) => self.nodes.login.set_foreign(&response.token),
             Err(error) if error.store_error() == Some(KvError::AuthNotEnabled) => {

@@ -60,8 +60,7 @@ impl Revisions {
 
 impl FirstStart {
     fn new(config: &ClusterConfig, node: NodeId, restore: Option<Revisions>) -> Self {
-        let client_address =
-            config.member(node).map(|member| member.client_address().to_owned()).unwrap_or_default();
+        let client_address = config.member(node).map_or_default(|member| member.client_address().to_owned());
         Self { cluster_id: config.cluster_id, node, client_address, restore }
     }
 

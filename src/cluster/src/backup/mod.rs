@@ -183,7 +183,7 @@ pub fn salvage(
     let survivor = |(&id, dir): (&NodeId, &PathBuf)| Survivor {
         id,
         dir: dir.clone(),
-        marker: supervised.map(|cluster| cluster.node_marker(id)).unwrap_or_default(),
+        marker: supervised.map_or_default(|cluster| cluster.node_marker(id)),
         key: config.member(id).and_then(|member| member.public_key),
     };
     let survivors: Vec<_> = dirs.iter().map(survivor).collect();

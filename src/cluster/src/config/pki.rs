@@ -158,7 +158,7 @@ impl Pki {
             member_pattern: members.subject.clone(),
             members: listed.collect(),
             operators: operators.subjects.clone(),
-            clients: clients.as_ref().map(|clients| clients.subjects.clone()).unwrap_or_default(),
+            clients: clients.as_ref().map_or_default(|clients| clients.subjects.clone()),
         };
         // The policy says what follows if the list of a role is missing.
         let role_crl = |path: &PathBuf| {

@@ -4,7 +4,6 @@
 //! prepared in a folder of their own, which one rename then puts in place. So a crash leaves either no node or a whole one.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -255,8 +254,8 @@ pub fn has_objection(data_dir: &Path) -> bool {
 
 /// Keeps the names and URLs of the members in `file`, so that the node can still list a dead member after a restart. Does
 /// nothing without a file. Never returns.
-pub(crate) async fn remember_advertised(node: Handle, file: Option<PathBuf>) -> Infallible {
-    let Some(file) = file else { return std::future::pending().await };
+pub(crate) async fn remember_advertised(node: Handle, file: Option<PathBuf>) -> ! {
+    let Some(file) = file else { std::future::pending::<!>().await };
     let mut saved: BTreeMap<NodeId, Advertised> = read_json(&file).unwrap_or_default();
     loop {
         tokio::time::sleep(REMEMBER_INTERVAL).await;

@@ -252,7 +252,7 @@ impl EtcdFlags {
         let bump = RevisionBump { bump_revision, mark_compacted: None };
         let warnings = node.begin_with(dir, backup, bump, &FirstStarts::new(state, [&*dir.path])).map_err(|error| {
             let advice = "each --restore needs a new --initial-cluster-token; leave out --bump-revision to get a safe one";
-            let general = error.hint.as_ref().map(|hint| format!("; in general, {hint}")).unwrap_or_default();
+            let general = error.hint.as_ref().map_or_default(|hint| format!("; in general, {hint}"));
             error.hint(format!("{advice}{general}"))
         })?;
         self.warnings.extend(bump.warning().map(str::to_owned).into_iter().chain(warnings));

@@ -39,7 +39,7 @@ pub(crate) fn check(attack: &Attack, entry: &Entry) -> Result<()> {
 /// Lists the attacks of a protocol, for hints.
 fn known(entry: &Entry) -> String {
     let line = |known: &consensusctl_core::AttackKind| {
-        let aim = known.aim.map(|aim| format!(" (aim: {aim})")).unwrap_or_default();
+        let aim = known.aim.map_or_default(|aim| format!(" (aim: {aim})"));
         format!("\n  {}: {}{aim}", known.name, known.summary)
     };
     format!("attacks of {}:{}", entry.name, entry.attacks.iter().map(line).collect::<String>())

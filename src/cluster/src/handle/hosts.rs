@@ -33,7 +33,7 @@ pub fn link_host_folders(config: &ClusterConfig, file: &Path) -> Result<()> {
     for member in &config.members {
         let folder = host_folder(file, member.id);
         // A certificate from an external CA may be issued later. Until then, its link makes a copy of the folder fail.
-        let external = config.pki.as_ref().map(|pki| pki.files_of(member.id)).unwrap_or_default();
+        let external = config.pki.as_ref().map_or_default(|pki| pki.files_of(member.id));
         let is_needed = |name: &&PathBuf| {
             file.with_file_name(name).exists() || external.iter().any(|it| it.ends_with(name))
         };

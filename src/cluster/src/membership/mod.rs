@@ -139,7 +139,7 @@ impl Cluster {
         }
         let status = self.wait(&[Condition::Leader], LEADER_TIMEOUT).await.map_err(unreachable)?;
         let leader = status.leader.and_then(|id| status.node(id));
-        let address = leader.map(|leader| leader.address.clone()).unwrap_or_default();
+        let address = leader.map_or_default(|leader| leader.address.clone());
         self.access().control_client(&address)?.change_members(&change).await
     }
 

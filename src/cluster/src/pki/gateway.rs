@@ -7,7 +7,6 @@
 //! 3. A file that cannot be used delays no revocation, and nodes that do not answer delay no file.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::path::PathBuf;
 
 use consensusctl_client::Client;
@@ -89,7 +88,7 @@ impl GatewayTls {
         mut self,
         mut reported: watch::Receiver<Option<Revocations>>,
         upstream: Option<&ClientTls>,
-    ) -> Infallible {
+    ) -> ! {
         let mut last_problem = None;
         loop {
             let _ = timeout(RELOAD_INTERVAL, reported.changed()).await;
@@ -150,7 +149,7 @@ async fn follow_nodes(
     client: &Client,
     upstream: Option<&ClientTls>,
     reported: &watch::Sender<Option<Revocations>>,
-) -> Infallible {
+) -> ! {
     let mut known = Revocations::default();
     let mut was_answered = true;
     loop {

@@ -4,7 +4,6 @@
 //! supervisor, `scp`, or Kubernetes. The operator can also send it to the node, which then writes the file itself.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::path::Path;
 use std::time::Duration;
 
@@ -32,7 +31,7 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Reloads a node's TLS credentials whenever their files change. Never returns.
 ///
 /// If the new files cannot be used, the node keeps its current certificate and reports the problem.
-pub(crate) async fn follow_files(node: Handle, source: watch::Receiver<CredentialSource>) -> Infallible {
+pub(crate) async fn follow_files(node: Handle, source: watch::Receiver<CredentialSource>) -> ! {
     let mut last = None;
     let mut is_unusable = false;
     loop {
@@ -59,7 +58,7 @@ pub(crate) async fn follow_files(node: Handle, source: watch::Receiver<Credentia
 /// Keeps the certificates of a cluster on this machine from expiring.
 ///
 /// Checks them periodically, and renews all of them once any has less than half of the default validity period left.
-pub(crate) async fn keep_valid(dir: &ClusterDir) -> Infallible {
+pub(crate) async fn keep_valid(dir: &ClusterDir) -> ! {
     loop {
         sleep(CHECK_INTERVAL).await;
         if let Err(error) = renew_if_due(dir) {

@@ -160,7 +160,7 @@ impl Supervisor {
         if let Ok(served) = tokio::time::timeout(limit, served).await {
             return served;
         }
-        let why = last.map(|status| status.why.join("; ")).unwrap_or_default();
+        let why = last.map_or_default(|status| status.why.join("; "));
         let name = &self.setup.config.name;
         Err(Error::failed(format!("the cluster {name} is not available after {limit:?}: {why}"))
             .hint(format!("its logs are in {}", self.setup.dir.path().display())))

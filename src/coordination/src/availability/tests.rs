@@ -34,14 +34,14 @@ fn seconds_behind(status_at: impl Fn(u64) -> NodeStatus) -> Vec<u64> {
 
 #[test]
 fn one_liar_makes_no_node_believe_that_it_is_behind_or_that_it_is_not() {
-    assert!(seconds_behind(|_| status(7, [u64::MAX, 7, 7])).is_empty());
-    assert!(seconds_behind(|second| status(second, [u64::MAX, second + 9, second])).is_empty());
+    assert_eq!(seconds_behind(|_| status(7, [u64::MAX, 7, 7])), [] as [u64; 0]);
+    assert_eq!(seconds_behind(|second| status(second, [u64::MAX, second + 9, second])), [] as [u64; 0]);
     assert_eq!(seconds_behind(|_| status(7, [0, 8, 8])), (4..60).collect::<Vec<_>>());
 }
 
 #[test]
 fn a_node_that_advances_is_behind_only_if_its_lag_is_long() {
-    assert!(seconds_behind(|second| status(second, [second + 3; 3])).is_empty());
+    assert_eq!(seconds_behind(|second| status(second, [second + 3; 3])), [] as [u64; 0]);
     assert_eq!(seconds_behind(|second| status(second, [second + 9; 3])), (4..60).collect::<Vec<_>>());
     assert_eq!(seconds_behind(|second| status(second, [6; 3])), [4, 5]);
 }

@@ -360,7 +360,7 @@ mod tests {
         let mut agreement = agreement();
         for revision in 2..5 {
             assert_eq!(agreement.next_revision(), revision);
-            assert!(agreement.on_report(0, Err(ReportEnd::Compacted(revision))).restart.is_empty());
+            assert_eq!(agreement.on_report(0, Err(ReportEnd::Compacted(revision))).restart, [] as [usize; 0]);
             agreement.on_report(3, Err(ReportEnd::Compacted(revision + 1)));
             agreement.add(1, changes(revision, &[]));
             assert_eq!(agreement.on_report(2, Ok(changes(revision, &[]))).restart, [0, 3]);

@@ -110,7 +110,7 @@ impl<S: SimpleStateMachine> StateMachine for S {
 
     fn apply(&mut self, proposal: &Proposal, _: &mut Context<'_>) -> Self::Reply {
         let command = decode_command::<S>(&proposal.command)?;
-        Ok(command.map(|command| SimpleStateMachine::apply(self, command)).unwrap_or_default())
+        Ok(command.map_or_default(|command| SimpleStateMachine::apply(self, command)))
     }
 
     fn query(&self, query: &S::Query) -> Self::Reply {

@@ -210,7 +210,7 @@ mod tests {
         let path = Path::default();
         let mut window = SendWindow::new(RULE, 100);
         window.on_sent(at(0), 1, 60);
-        assert!(window.take_lost(at(99), &path).is_empty());
+        assert_eq!(window.take_lost(at(99), &path), [] as [i32; 0]);
         assert_eq!(window.take_lost(at(100), &path), [1]);
         window.on_sent(at(100), 1, 60);
         assert_eq!((window.has_room(), window.deadline(&path)), (false, Some(at(300))));

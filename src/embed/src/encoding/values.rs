@@ -20,7 +20,7 @@ impl<'a> Shape<'a> {
             Some(Marker::FixArray(_) | Marker::Array16 | Marker::Array32) => Self::List(children.collect()),
             Some(Marker::FixMap(_) | Marker::Map16 | Marker::Map32) => {
                 let children: Vec<_> = children.collect();
-                Self::Map(children.chunks_exact(2).map(|entry| (entry[0], entry[1])).collect())
+                Self::Map(children.as_chunks().0.iter().map(|&[key, value]| (key, value)).collect())
             }
             _ => Self::Scalar,
         }

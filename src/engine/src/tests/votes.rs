@@ -145,9 +145,9 @@ fn a_state_that_is_not_kept_is_not_saved() {
     let mut replica = Replica::open(&FaultyDisk::new());
     replica.commit(1..=3, "a");
     replica.keep(3);
-    assert!(saved(&replica.snapshot_store(SnapshotWork::Save(Index(2)))).is_empty());
+    assert_eq!(saved(&replica.snapshot_store(SnapshotWork::Save(Index(2)))), [] as [u64; 0]);
     replica.snapshot_store(SnapshotWork::Release(Release::below(Index(4))));
-    assert!(saved(&replica.snapshot_store(SnapshotWork::Save(Index(3)))).is_empty());
+    assert_eq!(saved(&replica.snapshot_store(SnapshotWork::Save(Index(3)))), [] as [u64; 0]);
 }
 
 #[test]

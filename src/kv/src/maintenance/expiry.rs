@@ -215,14 +215,14 @@ mod tests {
         let mut expiry = Expiry::default();
         lease(&mut store, LeaseOp::Grant { id: 1, ttl: 10 });
         lease(&mut store, LeaseOp::Grant { id: 2, ttl: 10 });
-        assert!(over(&mut expiry, 5, &store).is_empty());
-        assert!(over(&mut expiry, 14, &store).is_empty());
+        assert_eq!(over(&mut expiry, 5, &store), [] as [i64; 0]);
+        assert_eq!(over(&mut expiry, 14, &store), [] as [i64; 0]);
         lease(&mut store, LeaseOp::KeepAlive(vec![1]));
         assert_eq!(over(&mut expiry, 15, &store), [2]);
         assert!(over(&mut expiry, 15, &store).is_empty(), "it was just reported");
         assert_eq!(over(&mut expiry, 16, &store), [2], "the report had no effect");
         lease(&mut store, LeaseOp::Revoke(2));
-        assert!(over(&mut expiry, 24, &store).is_empty());
+        assert_eq!(over(&mut expiry, 24, &store), [] as [i64; 0]);
         assert_eq!(over(&mut expiry, 25, &store), [1]);
     }
 
@@ -231,10 +231,10 @@ mod tests {
         let mut store = Store::new();
         let mut expiry = Expiry::default();
         lease(&mut store, LeaseOp::Grant { id: 1, ttl: 10 });
-        assert!(over(&mut expiry, 0, &store).is_empty());
+        assert_eq!(over(&mut expiry, 0, &store), [] as [i64; 0]);
         expiry.restart();
-        assert!(over(&mut expiry, 9, &store).is_empty());
-        assert!(over(&mut expiry, 18, &store).is_empty());
+        assert_eq!(over(&mut expiry, 9, &store), [] as [i64; 0]);
+        assert_eq!(over(&mut expiry, 18, &store), [] as [i64; 0]);
         assert_eq!(over(&mut expiry, 19, &store), [1]);
     }
 
@@ -260,11 +260,11 @@ mod tests {
         lease(&mut wrong, LeaseOp::Grant { id: 1, ttl: 10 });
         lease(&mut right, LeaseOp::Grant { id: 2, ttl: 10 });
         lease(&mut right, LeaseOp::Grant { id: 3, ttl: 10 });
-        assert!(over(&mut expiry, 0, &wrong).is_empty());
-        assert!(over(&mut expiry, 1, &right).is_empty());
+        assert_eq!(over(&mut expiry, 0, &wrong), [] as [i64; 0]);
+        assert_eq!(over(&mut expiry, 1, &right), [] as [i64; 0]);
         assert_eq!(over(&mut expiry, 11, &right), [3], "lease 2 is noticed now");
         lease(&mut right, LeaseOp::Revoke(3));
-        assert!(over(&mut expiry, 20, &right).is_empty());
+        assert_eq!(over(&mut expiry, 20, &right), [] as [i64; 0]);
         assert_eq!(over(&mut expiry, 21, &right), [2]);
     }
 }

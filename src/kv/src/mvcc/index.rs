@@ -222,7 +222,7 @@ mod tests {
                         let deleted: Vec<Key> = found.map(|(number, exists)| { *exists = false; key(*number) }).collect();
                         let (low, high) = (key(first), key(end));
                         let bounds = Interval::Between(&low, &high).bounds();
-                        let leaves = bounds.map(|bounds| index.delete(bounds)).unwrap_or_default();
+                        let leaves = bounds.map_or_default(|bounds| index.delete(bounds));
                         let found: Vec<Key> = leaves.iter().flat_map(Leaf::existing).map(|(_, entry)| entry.key.clone()).collect();
                         prop_assert_eq!(found, deleted);
                     }

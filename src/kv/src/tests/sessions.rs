@@ -194,7 +194,7 @@ fn sessions_duplicates_and_no_ops_do_not_change_the_revision() {
     let mut store = store_with(&[("a", "1")]);
     let index = store.applied().next();
     let digest = store.digest();
-    assert!(apply_committed(&mut store, &Committed::new(index, Epoch(2), Vec::new())).is_empty());
+    assert_eq!(apply_committed(&mut store, &Committed::new(index, Epoch(2), Vec::new())), []);
     apply(&mut store, id(1, 1), None, Op::OpenSession).unwrap().unwrap();
     assert_eq!(apply(&mut store, id(1, 1), None, Op::OpenSession), None);
     assert_eq!((store.revision(), store.applied().0), (2, 3));

@@ -78,7 +78,7 @@ fn save(report: &ScenarioReport, history: &History, figures: &str) -> Result<(),
         written.map_err(|error| Error::at("cannot write", path, &error))?;
     }
     let Some(path) = &report.page else { return Ok(()) };
-    let label = report.label().map(|label| format!(" [{label}]")).unwrap_or_default();
+    let label = report.label().map_or_default(|label| format!(" [{label}]"));
     let title = format!("{} on {}{label}", report.scenario, report.protocol);
     let failure = report.failure.as_ref().map(Failure::to_string);
     let page = Page {

@@ -96,7 +96,7 @@ pub(super) struct Usage {
 
 impl Usage {
     /// Takes samples of a cluster until the future is dropped. Memory and descriptors need Linux.
-    pub(super) async fn record(&mut self, dir: &ClusterDir, duration: Duration) -> std::convert::Infallible {
+    pub(super) async fn record(&mut self, dir: &ClusterDir, duration: Duration) -> ! {
         let began = Instant::now();
         loop {
             sleep((duration / SAMPLES).max(Duration::from_secs(1))).await;

@@ -1,6 +1,5 @@
 //! The web UI's port.
 
-use std::convert::Infallible;
 use std::net::Ipv4Addr;
 
 use axum::body::Bytes;
@@ -137,7 +136,7 @@ async fn live(State(all): State<Clusters>, Path(name): Path<String>) -> Response
     }
 }
 
-fn updates(live: Live) -> impl Stream<Item = std::result::Result<sse::Event, Infallible>> {
+fn updates(live: Live) -> impl Stream<Item = std::result::Result<sse::Event, !>> {
     let batches = stream::unfold(live, |mut live| async {
         let updates = live.next().await;
         Some((stream::iter(updates), live))

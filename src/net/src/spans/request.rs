@@ -64,7 +64,7 @@ impl RequestSpan {
 impl Drop for RequestSpan {
     fn drop(&mut self) {
         let mut began = self.began;
-        for (name, ended) in self.phases.as_ref().map(Phases::take).unwrap_or_default() {
+        for (name, ended) in self.phases.as_ref().map_or_default(Phases::take) {
             let phase = SpanBuilder::from_name(name).with_start_time(began);
             phase.start_with_context(self.tracer, &self.context).end_with_timestamp(ended);
             began = ended;

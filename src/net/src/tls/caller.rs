@@ -27,7 +27,7 @@ pub(super) struct CallerVerifier {
 
 impl CallerVerifier {
     pub(super) fn new(issuers: Option<Arc<Authorities>>) -> Self {
-        let hints = issuers.as_ref().map(|issuers| issuers.roots().subjects()).unwrap_or_default();
+        let hints = issuers.as_ref().map_or_default(|issuers| issuers.roots().subjects());
         Self { issuers, hints, algorithms: aws_lc_rs::default_provider().signature_verification_algorithms }
     }
 }

@@ -374,7 +374,7 @@ impl Credentials {
 
     /// How much the node has learned of its cluster's revocations.
     pub fn revocation_sync(&self) -> RevocationSync {
-        self.server.trust().map(|trust| trust.policy.sync).unwrap_or_default()
+        self.server.trust().map_or_default(|trust| trust.policy.sync)
     }
 
     /// Returns the remaining time and the total validity period of the certificate that expires first, among the node's
@@ -393,12 +393,12 @@ impl Credentials {
     /// Returns the individually revoked serial numbers, and a summary of the revocation lists. The summary has the Unix
     /// time of the latest revocation, and the number of revocations.
     pub fn revoked(&self) -> (Vec<String>, (i64, usize)) {
-        self.server.0.borrow().trust.as_ref().map(|trust| trust.revoked()).unwrap_or_default()
+        self.server.0.borrow().trust.as_ref().map_or_default(|trust| trust.revoked())
     }
 
     /// What the node tells its peers and gateways about revoked certificates.
     pub fn revocation_report(&self) -> RevocationReport {
-        self.server.trust().map(|trust| trust.report.clone()).unwrap_or_default()
+        self.server.trust().map_or_default(|trust| trust.report.clone())
     }
 
     /// Returns the first problem with the node's certificate revocation lists, if there is one.
@@ -409,7 +409,7 @@ impl Credentials {
 
     /// What makes a caller a member.
     pub fn member_proof(&self) -> MemberProof {
-        self.server.trust().map(|trust| trust.policy.member_proof.clone()).unwrap_or_default()
+        self.server.trust().map_or_default(|trust| trust.policy.member_proof.clone())
     }
 
     /// The settings for accepting connections.
@@ -464,7 +464,7 @@ impl AcceptSettings {
         let caller = certified_key(&files.caller)?;
         let chains = [&keys.member.cert, &keys.server.cert, &caller.cert];
         let presented = chains.into_iter().flatten().filter_map(Issued::parse).collect();
-        let limits = trust.as_ref().map(|trust| trust.policy.limits.clone()).unwrap_or_default();
+        let limits = trust.as_ref().map_or_default(|trust| trust.policy.limits.clone());
         let provider = Arc::new(provider_within(&limits));
         let config = |roles: Roles| {
             let versions: &[_] = match limits.versions {

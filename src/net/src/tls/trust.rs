@@ -357,7 +357,7 @@ impl Trust {
                 (name_among(operators, issued), user, clients.contains("*"))
             }
         };
-        let proof = Some(&self.policy.member_proof).filter(|_| roles != Roles::WithoutMembers);
+        let proof = (roles != Roles::WithoutMembers).then_some(&self.policy.member_proof);
         if proof == Some(&MemberProof::OwnCertificate) {
             let names = issued.hosts.iter().map(|name| name.to_ascii_lowercase());
             let ids: BTreeSet<_> = names.filter_map(|name| self.member_named(&name)).collect();

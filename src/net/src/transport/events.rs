@@ -82,7 +82,7 @@ mod tests {
             events.push(peer, event);
         }
         assert_eq!(events.take(), distinct(3));
-        assert!(events.take().is_empty());
+        assert_eq!(events.take(), []);
     }
 
     #[test]

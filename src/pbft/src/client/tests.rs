@@ -74,11 +74,7 @@ impl Process {
     /// The replicas answer as members of the configuration that begins after slot `after`.
     fn believes(&mut self, replicas: &[u64], after: u64) -> bool {
         let known = self.links.configurations().beginning_after(Sequence(after));
-        self.believes_in(
-            replicas,
-            after,
-            known.map(|members| members.checkpoint().digest).unwrap_or_default(),
-        )
+        self.believes_in(replicas, after, known.map_or_default(|members| members.checkpoint().digest))
     }
 
     fn believes_in(&mut self, replicas: &[u64], after: u64, history: Digest) -> bool {
@@ -209,7 +205,7 @@ fn a_later_configuration_can_neither_skip_an_earlier_one_nor_conflict_with_it() 
 #[test]
 fn contacts_are_asked_for_members_with_the_first_command_and_on_demand() {
     let mut process = Process::new(ONE_FAULT);
-    assert!(process.asked(|client, out| client.on_timeout(Time::ZERO, out)).is_empty());
+    assert_eq!(process.asked(|client, out| client.on_timeout(Time::ZERO, out)), [] as [u64; 0]);
     for expected in [&[2][..], &[]] {
         let proposal = process.proposal(1);
         assert_eq!(process.asked(|client, out| client.propose(Time::ZERO, proposal, out)), expected);

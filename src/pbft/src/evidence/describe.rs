@@ -95,7 +95,7 @@ fn fields(statement: &SignedStatement) -> Fields {
         SignedStatement::PrePrepare(Signed { signature, .. })
         | SignedStatement::Prepare(Signed { signature, .. })
         | SignedStatement::Commit(Signed { signature, .. }) => {
-            statement.vote().map(|vote| vote_fields(vote, signature)).unwrap_or_default()
+            statement.vote().map_or_default(|vote| vote_fields(vote, signature))
         }
         SignedStatement::Checkpoint(Signed { body, signature }) => vec![
             field("sequence", FieldRole::Position, one(&body.sequence)),

@@ -587,7 +587,7 @@ impl StateTransfer {
         transfer.next = 0;
         transfer.handed = 0;
         transfer.arrived.clear();
-        let shared = transfer.shared.as_mut().map(std::mem::take).unwrap_or_default();
+        let shared = transfer.shared.as_mut().map_or_default(std::mem::take);
         transfer.deadline = after(1, ctx);
         shared.iter().all(|bits| *bits == 0).then_some(transfer.source)
     }

@@ -521,7 +521,7 @@ impl Cluster {
         node.store_on = true;
         node.unreported = Vec::new();
         node.receiving = 0;
-        node.store = node.saved.as_ref().map(|(_, state)| state.clone()).unwrap_or_default();
+        node.store = node.saved.as_ref().map_or_default(|(_, state)| state.clone());
     }
 
     pub(super) fn restart(&mut self, id: u64) {

@@ -164,7 +164,7 @@ fn nothing_is_executed_from_a_log_that_does_not_continue_the_snapshot() {
     let mut executed = Vec::new();
     assert_eq!(last(&replay(Some((3, 2)), records.clone(), &mut executed).unwrap()), (3, 2));
     assert!(replay(None, records, &mut executed).unwrap_err().why.contains("are missing"));
-    assert!(executed.is_empty());
+    assert_eq!(executed, [] as [u64; 0]);
 }
 
 #[test]

@@ -50,7 +50,7 @@ fn a_change_that_was_forwarded_to_a_crashed_leader_is_begun_by_the_next() {
     cluster.change_voters(2, &[2, 3]);
     cluster.elect(2);
     cluster.advance(1_500);
-    assert!(cluster.node(2).rejected.is_empty());
+    assert_eq!(cluster.node(2).rejected, []);
     assert!(!cluster.raft(2).decided_configuration().is_voter(NodeId(1)));
 }
 

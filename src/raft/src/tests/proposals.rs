@@ -24,7 +24,7 @@ fn a_follower_forwards_and_a_duplicate_forward_is_ignored() {
     cluster.settle();
     assert_eq!(cluster.commands(1), ["a"]);
     cluster.advance(10_000);
-    assert!(rejections(&cluster, 2).is_empty());
+    assert_eq!(rejections(&cluster, 2), []);
 }
 
 #[test]
@@ -33,7 +33,7 @@ fn a_lost_forward_is_resent() {
     cluster.propose(2, "a");
     cluster.network.clear();
     cluster.advance(1_100);
-    assert!(cluster.commands(2).is_empty());
+    assert_eq!(cluster.commands(2), [] as [String; 0]);
     cluster.advance(1_400);
     assert_eq!(cluster.commands(2), ["a"]);
 }
@@ -114,7 +114,7 @@ fn a_refusal_is_not_final_for_a_proposal_that_was_forwarded_twice() {
     cluster.storage(1, Pressure::Ok);
     cluster.deliver(late);
     cluster.settle();
-    assert!(cluster.commands(1).is_empty());
+    assert_eq!(cluster.commands(1), [] as [String; 0]);
     cluster.advance(2_000);
     assert_eq!(cluster.commands(2), ["a"], "the third attempt");
 }
@@ -131,7 +131,7 @@ fn a_forward_from_an_earlier_term_is_ignored() {
     cluster.elect(1);
     cluster.deliver(late);
     cluster.settle();
-    assert!(cluster.commands(1).is_empty());
+    assert_eq!(cluster.commands(1), [] as [String; 0]);
 }
 
 #[test]
@@ -163,11 +163,11 @@ fn a_deposed_leaders_own_proposals_reach_the_new_one() {
     cluster.propose(1, "a");
     cluster.advance(1_500);
     let leader = (2..=3).find(|id| cluster.role(*id) == Role::Leader).expect("a new leader");
-    assert!(cluster.commands(leader).is_empty());
+    assert_eq!(cluster.commands(leader), [] as [String; 0]);
     cluster.heal();
     cluster.advance(500);
     assert_eq!(cluster.commands(leader), ["a"]);
-    assert!(rejections(&cluster, 1).is_empty());
+    assert_eq!(rejections(&cluster, 1), []);
 }
 
 /// The size with which a proposal of a one-byte command counts towards limits.

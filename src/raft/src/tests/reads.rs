@@ -100,7 +100,7 @@ fn no_read_point_before_the_terms_noop_is_committed() {
         cluster.deliver_if(|_| true);
     }
     cluster.read(2, 1);
-    assert!(points(&cluster, 2).is_empty());
+    assert_eq!(points(&cluster, 2), []);
     cluster.settle();
     assert_eq!(points(&cluster, 2), [(1, 3)]);
 }
@@ -134,7 +134,7 @@ fn a_deposed_leader_answers_no_read() {
     cluster.isolate(1);
     cluster.read(1, 1);
     cluster.advance(4_000);
-    assert!(points(&cluster, 1).is_empty());
+    assert_eq!(points(&cluster, 1), []);
     cluster.propose(2, "a");
     cluster.heal();
     cluster.advance(900);
@@ -150,7 +150,7 @@ fn a_late_answer_to_another_attempt_is_ignored() {
     for attempt in [Attempt { incarnation: 0, counter: 1 }, Attempt { incarnation: 1, counter: 2 }] {
         cluster.inject(1, 2, 1, Body::ReadIndexResponse(ReadIndexResponse { attempt, index: Index(0) }));
     }
-    assert!(points(&cluster, 2).is_empty());
+    assert_eq!(points(&cluster, 2), []);
     cluster.advance(1_300);
     assert_eq!(points(&cluster, 2), [(1, 1)], "asked again");
 }

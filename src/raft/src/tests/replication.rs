@@ -3,7 +3,7 @@
 use consensusctl_core::{DataId, Epoch, Index, Input, NodeId, Role};
 
 use super::cluster::{Cluster, Envelope};
-use crate::{AppendEntries, AppendEntriesResponse, AppendOutcome, Body, Entry, Payload};
+use crate::{AppendEntries, AppendEntriesResponse, AppendOutcome, Body, Entry, Message, Payload};
 
 fn noop(index: u64, term: u64) -> Entry {
     Entry { index: Index(index), term: Epoch(term), payload: Payload::Noop }
@@ -159,7 +159,7 @@ fn an_entry_that_contradicts_a_committed_one_is_ignored() {
     cluster.settle();
     cluster.inject(3, 2, 7, append((1, 1), 1, vec![noop(2, 7)]));
     assert_eq!(cluster.terms(2), [1, 1]);
-    assert!(cluster.sent(2, 3).is_empty());
+    assert_eq!(cluster.sent(2, 3), [] as [&Message; 0]);
 }
 
 #[test]

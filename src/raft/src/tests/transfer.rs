@@ -42,7 +42,7 @@ fn after_a_failed_transfer_the_leader_accepts_writes_again() {
     cluster.propose(1, "a");
     cluster.propose(2, "b");
     cluster.advance(500);
-    assert!(cluster.commands(1).is_empty());
+    assert_eq!(cluster.commands(1), [] as [String; 0]);
     assert!(cluster.node(1).status().why.iter().any(|why| why.contains("transferred to node 3")));
     cluster.advance(200);
     assert_eq!((cluster.role(1), cluster.commands(1)), (Role::Leader, vec!["a".to_owned()]));

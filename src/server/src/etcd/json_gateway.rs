@@ -15,7 +15,6 @@
 //! limited, and large bodies and responses are translated one after the other, on a thread where they delay nothing
 //! else.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -221,7 +220,7 @@ impl JsonMethod {
                     Ok(message) => translations.to_json(&output, message).await,
                     Err(status) => Err(status),
                 };
-                Ok::<_, Infallible>(line_of(json))
+                Ok::<_, !>(line_of(json))
             }
         });
         Ok(document(StatusCode::OK, Body::from_stream(lines)))

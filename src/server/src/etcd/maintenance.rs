@@ -82,7 +82,7 @@ impl MaintenanceService {
 
 /// The text of an alarm as etcd prints it, with the space at the end.
 fn alarm_text(AlarmReport { name, member }: AlarmReport) -> String {
-    format!("{}alarm:{name} ", member.map(|id| format!("memberID:{id} ")).unwrap_or_default())
+    format!("{}alarm:{name} ", member.map_or_default(|id| format!("memberID:{id} ")))
 }
 
 #[tonic::async_trait]

@@ -326,7 +326,7 @@ impl<'a> Writer<'a> {
             content.put_slice(key);
             content.put_slice(value);
         }
-        let first_key = entries.first().map(|(key, _)| key.clone()).unwrap_or_default();
+        let first_key = entries.first().map_or_default(|(key, _)| key.clone());
         Ok(Child { first_key, page: self.page(LEAF, entries.len(), &content)? })
     }
 

@@ -5,8 +5,6 @@
 //! unusual: a compressed, long or malformed message takes the general path, so that each error is produced in one place
 //! only.
 
-use std::convert::Infallible;
-
 use axum::body::Bytes;
 use axum::response::Response;
 use bytes::{BufMut as _, BytesMut};
@@ -106,7 +104,7 @@ fn grpc_response(
     call: impl Send + Unpin + 'static,
     connection: &ConnectionInfo,
 ) -> Response {
-    response_of(count_response(StreamBody::new(frames.map(Ok::<_, Infallible>)), room, call, connection))
+    response_of(count_response(StreamBody::new(frames.map(Ok::<_, !>)), room, call, connection))
 }
 
 #[cfg(test)]

@@ -1,6 +1,5 @@
 //! [`PortRouter`]: passes the requests of a port to the fast path, or through the middleware to their services.
 
-use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -37,7 +36,7 @@ use crate::etcd::unary::UnaryCall;
 use crate::service::SharedService;
 use crate::service::availability::needs_of;
 
-type Responding = Pin<Box<dyn Future<Output = Result<Response, Infallible>> + Send>>;
+type Responding = Pin<Box<dyn Future<Output = Result<Response, !>> + Send>>;
 
 /// All services of a port. Cheap to clone.
 #[derive(Clone)]
@@ -123,10 +122,7 @@ impl PortRouter {
     }
 
     /// Takes the [fast path](super::fast_path) if the call allows it.
-    async fn take_fast_path<C: UnaryCall>(
-        self,
-        request: Request<RequestBody>,
-    ) -> Result<Response, Infallible> {
+    async fn take_fast_path<C: UnaryCall>(self, request: Request<RequestBody>) -> Result<Response, !> {
         let (mut parts, body) = request.into_parts();
         let Some(connection) = parts.extensions.get::<ConnectionInfo>() else {
             return self.route(Request::from_parts(parts, body)).await;
@@ -189,10 +185,10 @@ fn refuse(status: Status, connection: &ConnectionInfo) -> Response {
 
 impl Service<Request<RequestBody>> for PortRouter {
     type Response = Response;
-    type Error = Infallible;
+    type Error = !;
     type Future = Responding;
 
-    fn poll_ready(&mut self, _context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _context: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 

@@ -1,6 +1,5 @@
 //! The middleware that applies the limit on the streams of each method.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use axum::body::Body;
@@ -42,6 +41,6 @@ pub(super) async fn limit_streams(admission: Arc<Admission>, request: Request, n
         });
         // The library's frames hold whole messages, so the stream can end between any two.
         let frames = holder.serve(frames).map(|frame| frame.unwrap_or_else(|status| failure(&status)));
-        Body::new(StreamBody::new(frames.map(Ok::<_, Infallible>)))
+        Body::new(StreamBody::new(frames.map(Ok::<_, !>)))
     })
 }

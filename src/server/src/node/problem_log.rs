@@ -1,7 +1,6 @@
 //! Logs when the [problems](NodeStatus::problems) of a node begin and end, and keeps the node's journal.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use consensusctl_core::Time;
@@ -29,7 +28,7 @@ pub(crate) async fn observe(node: Handle) -> Result<(), NodeError> {
 }
 
 /// Notes the gaps in the node's scheduling. This loop waits for nothing but its timer, so the loop misses no gap.
-async fn keep_journal(node: &Handle) -> Infallible {
+async fn keep_journal(node: &Handle) -> ! {
     let mut now = node.now();
     loop {
         let interval = node.journal().tick_interval(now);

@@ -209,6 +209,6 @@ mod tests {
         assert_eq!(draw(3), draw(3));
         assert_ne!(draw(3), draw(4));
         assert!(draw(3).iter().all(|injection| mix.has(injection.fault) && injection.at < 30_000_000));
-        assert!(!draw(3).is_empty());
+        assert_ne!(draw(3), []);
     }
 }

@@ -40,7 +40,7 @@ impl Shrunk {
         for Injection { at, trigger, lasts, fault, target, seed, .. } in &report.planned {
             let node =
                 if let Target::Node(n) = target { format!(" node = {},", n + 1) } else { String::new() };
-            let when = trigger.map(|probe| format!(" when = {probe:?},")).unwrap_or_default();
+            let when = trigger.map_or_default(|probe| format!(" when = {probe:?},"));
             let _ = writeln!(
                 schedule,
                 "  {{ fault = \"{}\",{node} at = \"{at}us\",{when} lasts = \"{lasts}us\", seed = \"{seed}\" }},",

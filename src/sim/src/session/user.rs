@@ -208,9 +208,7 @@ impl Workload for UserWorkload {
         call.ticket = Some(ticket);
         let accepted = match (ticket, call.request()) {
             (Ticket::Command(id), ClientRequest::Command(command)) => RawEvent::Proposed { id, command },
-            (Ticket::Read(id), _) => {
-                RawEvent::Read(id, call.asked.read().map(Op::summary).unwrap_or_default())
-            }
+            (Ticket::Read(id), _) => RawEvent::Read(id, call.asked.read().map_or_default(Op::summary)),
             (Ticket::Command(_), _) => unreachable!("only commands get the ticket of a command"),
         };
         world.record(node, accepted);

@@ -532,8 +532,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             } else {
                 slot.and_then(|it| it.configuration.as_deref())
             };
-            let voters =
-                members.map(|members| voters_in(members, self.plan.participants.nodes)).unwrap_or_default();
+            let voters = members.map_or_default(|members| voters_in(members, self.plan.participants.nodes));
             let faults = voters.len().saturating_sub(1) / 3;
             let is_trusted =
                 *index >= self.operator.checkpoint.index && faults >= self.operator.checkpoint.min_faults;

@@ -47,7 +47,7 @@ impl SnapshotReader {
         let (body, body_crc) = frame.body(format)?;
         let (identity, meta) = decode_body(body, format)
             .map_err(|error| frame.damaged(Defect::SnapshotHeaderMalformed(error)))?;
-        let name = path.file_name().map(|name| name.to_string_lossy()).unwrap_or_default();
+        let name = path.file_name().map_or_default(|name| name.to_string_lossy());
         if snapshot_index(&name) != Some(meta.index) {
             return Err(frame.damaged(Defect::SnapshotMisnamed { index: meta.index }));
         }

@@ -90,7 +90,7 @@ fn restart(path: &Path) -> Result<(), WalError> {
 
 #[track_caller]
 fn assert_names(error: Option<WalError>, file: &Path, case: &str) {
-    let message = error.map(|error| error.to_string()).unwrap_or_default();
+    let message = error.map_or_default(|error| error.to_string());
     assert!(message.contains(file.to_str().unwrap()), "{} was {case}: {message:?}", file.display());
 }
 

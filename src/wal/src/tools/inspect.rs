@@ -124,7 +124,7 @@ pub fn inspect(
         let buf = Bytes::from(read_file(disk, &path)?);
         let scan = SegmentScan::of(&path, &buf);
         visit(InspectedEntry::Segment(report_segment(&path, id, buf.len() as u64, scan.as_ref())));
-        let batches = scan.map(|scan| scan.batches).unwrap_or_default();
+        let batches = scan.map_or_default(|scan| scan.batches);
         let mut bad = bad.iter().filter(|bad| bad.segment == id).peekable();
         for batch in &batches {
             while let Some(bad) = bad.next_if(|bad| bad.offset <= batch.offset) {

@@ -1,7 +1,6 @@
 //! [`Adversary`]: has a member's certificate and address, and attacks as a caller or as a server.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::future::{pending, poll_fn};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -190,5 +189,5 @@ async fn greeting(request: axum::extract::Request) -> Response<Body> {
     trailers.insert("grpc-status", 0.into());
     let frames =
         framed(false, vec![message.into()]).into_iter().map(Frame::data).chain([Frame::trailers(trailers)]);
-    Response::new(Body::new(StreamBody::new(stream::iter(frames.map(Ok::<_, Infallible>)))))
+    Response::new(Body::new(StreamBody::new(stream::iter(frames.map(Ok::<_, !>)))))
 }

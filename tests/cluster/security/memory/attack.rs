@@ -1,6 +1,5 @@
 //! [`Attack`]: what the adversary sends in a call, made from the descriptor of any message.
 
-use std::convert::Infallible;
 use std::io::Write as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -99,7 +98,7 @@ impl Payload {
         let frames = stream::iter(0..count).map(move |number| {
             let part = self.parts[number % self.parts.len()].clone();
             sent.fetch_add(part.len(), Ordering::Relaxed);
-            Ok::<_, Infallible>(Frame::data(part))
+            Ok::<_, !>(Frame::data(part))
         });
         Body::new(StreamBody::new(frames.chain(stream::pending())))
     }

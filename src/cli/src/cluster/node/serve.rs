@@ -1,6 +1,5 @@
 //! A running node's dealings with its operating system: signals, and systemd.
 
-use std::convert::Infallible;
 use std::io::{self, IsTerminal as _};
 use std::path::Path;
 use std::time::Duration;
@@ -36,10 +35,8 @@ pub(crate) async fn serve(
     let mut config = load()?;
     let had_terminal = has_terminal();
     let node = node_config(&config, start)?;
-    let address = config
-        .member(id)
-        .map(|it| it.endpoints.listen.as_ref().unwrap_or(&it.address).clone())
-        .unwrap_or_default();
+    let address =
+        config.member(id).map_or_default(|it| it.endpoints.listen.as_ref().unwrap_or(&it.address).clone());
     if config.client_tls != ClientPolicy::Certificate
         && let Some(address) = config.member(id).and_then(MemberConfig::exposed_address)
     {
@@ -97,7 +94,7 @@ fn reload(config: &mut ClusterConfig, new: &ClusterConfig, id: NodeId, log: &Log
 }
 
 /// Notifies systemd that the node has started. While the node responds, reports its problems, and pings the watchdog.
-async fn inform_systemd(node: Handle) -> Infallible {
+async fn inform_systemd(node: Handle) -> ! {
     // This fails only if there is no systemd to notify.
     let _ = sd_notify::notify(&[NotifyState::Ready]);
     let interval =

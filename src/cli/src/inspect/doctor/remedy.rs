@@ -193,8 +193,7 @@ impl Remedy {
             Self::RegainQuorum => Fix::advise("fix the other findings, and the cluster serves again by itself"),
             Self::RegainQuorumOrSalvage => {
                 let best = longest_log
-                    .map(|id| format!(" (of those that answer, node {id} has the most data)"))
-                    .unwrap_or_default();
+                    .map_or_default(|id| format!(" (of those that answer, node {id} has the most data)"));
                 Fix::advise(format!(
                     "fix the other findings; if too many disks are lost for good, and not just out of \
                  reach{best}"

@@ -114,7 +114,7 @@ struct Located<'a> {
 fn inspect_all(context: &mut CliContext<'_>, args: &InspectArgs) -> CliResult {
     for dir in directories(context, &args.dirs)? {
         let identity = list_data_dir(&RealDisk, &dir).ok().and_then(|contents| contents.identity);
-        let render = renderer(&identity.map(|identity| identity.protocol).unwrap_or_default());
+        let render = renderer(&identity.map_or_default(|identity| identity.protocol));
         if !context.out.is_json() {
             context.out.line(&dir.display().to_string())?;
         }

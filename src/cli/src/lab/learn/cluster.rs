@@ -53,8 +53,8 @@ fn log_of(node: &SceneNode, labels: &BTreeMap<String, String>) -> String {
     let committed = node.status.as_ref().map_or(0, |status| status.committed);
     let describe = |slot: &SlotView| {
         let content = &slot.content;
-        let label = labels.get(&content.text).map(|label| format!("{label}: ")).unwrap_or_default();
-        let epoch = slot.epoch.as_ref().map(|epoch| format!("/{epoch}")).unwrap_or_default();
+        let label = labels.get(&content.text).map_or_default(|label| format!("{label}: "));
+        let epoch = slot.epoch.as_ref().map_or_default(|epoch| format!("/{epoch}"));
         let text =
             format!("{}{epoch} {label}{}", slot.index, content.short.as_ref().unwrap_or(&content.text));
         if slot.index <= committed { text } else { format!("({})", text.trim_end()) }

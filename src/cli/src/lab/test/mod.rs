@@ -168,7 +168,7 @@ pub(crate) fn mistake(name: &str, text: &str, Mistake { line, why }: Mistake) ->
     let quoted = text.lines().nth(line - 1).map(str::trim).filter(|line| !line.is_empty());
     let error = CliError::usage(format!(
         "{name}:{line}: {why}{}",
-        quoted.map(|line| format!(", in `{line}`")).unwrap_or_default()
+        quoted.map_or_default(|line| format!(", in `{line}`"))
     ));
     why.hint.into_iter().fold(error, CliError::hint)
 }

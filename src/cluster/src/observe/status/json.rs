@@ -158,7 +158,7 @@ impl Serialize for ObservedNode {
             digest: self.digest(),
             digest_at: self.digest_at(),
             needs_key: replica.map(|replica| replica.needs_key),
-            details: replica.map(|replica| replica.details.clone()).unwrap_or_default(),
+            details: replica.map_or_default(|replica| replica.details.clone()),
 
             revision: report.map(|report| report.revision),
             compacted: report.map(|report| report.compacted),

@@ -248,7 +248,7 @@ fn an_adversary_uses_up_a_tolerated_fault_but_is_not_waited_for() {
         }
         assert_eq!(status.node(NodeId(adversary)).unwrap().malicious.as_deref(), Some("silent"));
         assert_eq!(status.nodes.iter().filter(|node| node.malicious.is_some()).count(), 1);
-        assert!(status.warnings.is_empty());
+        assert_eq!(status.warnings, [] as [String; 0]);
     }
 }
 

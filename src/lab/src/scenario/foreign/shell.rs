@@ -61,5 +61,5 @@ pub(super) async fn run(command: &str) -> Result<(), Error> {
 /// file is empty or unreadable.
 pub(super) fn last_line(file: &std::path::Path) -> String {
     let lines = crate::scenario::diagnostics::tail(file).unwrap_or_default();
-    lines.last().map(|line| format!(": {line}")).unwrap_or_default()
+    lines.last().map_or_default(|line| format!(": {line}"))
 }

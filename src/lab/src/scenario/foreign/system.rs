@@ -204,7 +204,7 @@ pub(crate) async fn run_system(system: &System, run: &ScenarioRun<'_>) -> Result
     };
     let clients: Vec<String> = addresses.iter().step_by(3).cloned().collect();
     let mut cluster = Foreign::new(processes, &clients, &Access::default())?;
-    let ended = drive(&mut cluster, &system.ready.as_ref().map(for_each).unwrap_or_default(), run).await;
+    let ended = drive(&mut cluster, &system.ready.as_ref().map_or_default(for_each), run).await;
     for id in NodeId::up_to(count) {
         // It may have ended by itself.
         let _ = cluster.control.set_node(id, NodeFault::Kill(KillSignal::Kill)).await;

@@ -166,11 +166,8 @@ impl<P: Wire> LinkService for ProbeService<P> {
 
     async fn beat(&self, request: Request<Streaming<Heartbeat>>) -> Result<Response<BeatResponse>, Status> {
         let peer = self.0.peer(&request)?;
-        let socket = request
-            .extensions()
-            .get::<PeerIdentity>()
-            .map(|caller| caller.socket.clone())
-            .unwrap_or_default();
+        let socket =
+            request.extensions().get::<PeerIdentity>().map_or_default(|caller| caller.socket.clone());
         peer.heartbeats.receive(peer.context(), request.into_inner(), socket).await?;
         Ok(Response::new(BeatResponse {}))
     }

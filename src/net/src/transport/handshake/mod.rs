@@ -96,7 +96,7 @@ pub(super) fn unpack(packed: pb::Greeting) -> Greeting {
 }
 
 fn pack_marker(SignedMarker { marker, signature }: &SignedMarker) -> pb::RollbackMarker {
-    let signature = signature.map(|signature| signature.0.to_vec().into()).unwrap_or_default();
+    let signature = signature.map_or_default(|signature| signature.0.to_vec().into());
     pb::RollbackMarker {
         data_id: marker.data_id.0,
         incarnation: marker.incarnation,

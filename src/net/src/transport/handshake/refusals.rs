@@ -119,7 +119,7 @@ mod tests {
         assert!(refusals.outgoing(NodeId(2), "another cluster".to_owned()));
         assert_eq!(refusals.descriptions(), ["another cluster"]);
         refusals.accepted_by(NodeId(2));
-        assert!(refusals.descriptions().is_empty());
+        assert_eq!(refusals.descriptions(), [] as [String; 0]);
         for number in 0..2 * MAX_CALLERS {
             refusals.refused(format!("host {number}"), "another cluster");
         }

@@ -43,7 +43,7 @@ impl UnsentChunks {
     /// Reports the lanes that are held up, until the future is dropped.
     ///
     /// A frozen peer looks like a stalled connection. Its reports end when the keep-alive closes the connection.
-    pub(crate) async fn watch(&self, link: &LinkContext) -> std::convert::Infallible {
+    pub(crate) async fn watch(&self, link: &LinkContext) -> ! {
         loop {
             if !self.report(link) {
                 self.may_wait.notified().await;

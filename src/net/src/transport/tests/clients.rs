@@ -157,7 +157,7 @@ async fn a_client_without_a_key_is_refused() {
     let one = cluster.start(1).await;
     let stranger = Process::start(&cluster, NodeId(1002));
     until("refused", || one.links.counters().refused > 1).await;
-    assert!(stranger.links.connected().is_empty());
+    assert_eq!(stranger.links.connected(), []);
     one.send(1002, ToyMessage::Answer { number: 1 });
     assert_eq!(one.links.counters().dropped_unconnected, 1);
 }

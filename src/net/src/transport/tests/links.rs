@@ -158,7 +158,7 @@ async fn a_paused_node_accepts_no_new_stream() {
     two.gate.pause();
     let one = cluster.start(1).await;
     until("replica 1 reached the port", || one.links.counters().connected == 1).await;
-    assert!(one.links.connected().is_empty());
+    assert_eq!(one.links.connected(), []);
     two.gate.resume();
     one.connected_to(&[2]).await;
 }

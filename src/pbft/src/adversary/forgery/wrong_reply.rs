@@ -60,7 +60,7 @@ fn wrong(me: &FaultyReplica, mut body: Reply) -> Signed<Reply> {
 
 /// Returns a falsified copy of `result` with one bit flipped, or made-up bytes if `result` is missing or empty.
 fn changed(result: Option<&Bytes>, seed: u64) -> Bytes {
-    let mut bytes = BytesMut::from(result.map(AsRef::as_ref).unwrap_or_default());
+    let mut bytes = BytesMut::from(result.map_or_default(AsRef::as_ref));
     if bytes.is_empty() {
         return Bytes::from_static(b"made up");
     }

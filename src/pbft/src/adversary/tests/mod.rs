@@ -346,7 +346,7 @@ fn delayed_proposals_stay_in_order_and_below_the_request_timer() {
     assert!(timer / 2 < due && due < timer);
     let mut sent = Vec::new();
     byzantine.on_timeout(&mut sent);
-    assert!(sent.is_empty());
+    assert_eq!(sent, []);
     byzantine.update(Time::from_origin(due), View(0));
     byzantine.on_timeout(&mut sent);
     assert_eq!(sent, [one, two]);

@@ -197,7 +197,7 @@ fn f_adversaries_can_neither_cause_nor_prevent_an_answer() {
         harness.replies([6, 7], 1, "lie");
     }
     harness.replies([1, 2], 1, "truth");
-    assert!(harness.answers.is_empty());
+    assert_eq!(harness.answers, []);
     harness.replies([3], 1, "truth");
     assert_eq!(harness.answers, [(1, Bytes::from_static(b"truth"))]);
 }
@@ -260,7 +260,7 @@ fn replies_to_another_incarnation_do_not_count() {
         let reply = harness.signers.signer(replica).sign(reply);
         harness.step(|client, now, out| client.on_reply(now, reply, out));
     }
-    assert!(harness.answers.is_empty());
+    assert_eq!(harness.answers, []);
     assert_eq!(harness.client.view(), View(0));
 }
 
@@ -335,7 +335,7 @@ fn outstanding_counters_span_no_more_than_the_store_remembers() {
 
     harness.sent.clear();
     harness.propose([REQUEST_SPAN + 500]);
-    assert!(harness.sent.is_empty());
+    assert_eq!(harness.sent, []);
     let mut harness = Harness::new(4);
     harness.propose([5000]);
     harness.propose([5000 - REQUEST_SPAN, 5001 - REQUEST_SPAN]);
@@ -386,7 +386,7 @@ fn an_incarnation_has_ended_when_f_plus_1_replicas_name_the_same_newest_one() {
         harness.rejected.iter().map(|(counter, why)| (*counter, why.never_executed)).collect::<Vec<_>>(),
         [(1, false)]
     );
-    assert!(harness.dissenters.is_empty());
+    assert_eq!(harness.dissenters, []);
 }
 
 #[test]
@@ -575,7 +575,7 @@ fn a_first_large_request_is_repeated_early_only_if_the_backups_lack_it() {
     for (mut harness, repeated) in [(Harness::without_view(4, &Options::default()), 0), (Harness::new(4), 4)]
     {
         harness.propose_bytes([1], 1_000_000);
-        assert!(!harness.sent.is_empty());
+        assert_ne!(harness.sent, []);
         harness.sent.clear();
         harness.wait(TIMEOUT * 3 / 4);
         assert_eq!(harness.sent.len(), repeated);

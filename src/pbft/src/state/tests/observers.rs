@@ -36,14 +36,14 @@ fn late_votes_are_reported_with_their_times_once_they_continue_and_until_they_ex
     let mut suspicions = Suspicions::default();
     for second in 1..=8 {
         ctx.now = at(second * 1000);
-        assert!(suspicions.describe(&Peers::new(&ctx), ctx.now).is_empty());
+        assert_eq!(suspicions.describe(&Peers::new(&ctx), ctx.now), []);
         suspicions.suspect(NodeId(1), Symptom::LateVotes, &ctx);
     }
     ctx.now = at(37_900);
     let peers = Peers::new(&ctx);
     let why = "its votes arrive long after the decision; first 36.9 s ago, last 29.9 s ago";
     assert_eq!(suspicions.describe(&peers, ctx.now)[0].why, why);
-    assert!(suspicions.describe(&peers, at(38_000)).is_empty());
+    assert_eq!(suspicions.describe(&peers, at(38_000)), []);
     for (now, stalest) in [(37_999, Some(at(8000))), (38_000, None)] {
         suspicions.judge_traffic(at(now), &[].into(), false);
         assert_eq!(suspicions.stalest(), stalest);

@@ -77,7 +77,7 @@ fn slices_respect_their_limits() {
     assert_eq!(indices(4, 2, 10 * each), [4, 5]);
     assert_eq!(indices(4, 10, 2 * each), [4, 5]);
     assert_eq!(indices(4, 10, 0), [4], "at least one entry");
-    assert!(indices(7, 10, each).is_empty());
+    assert_eq!(indices(7, 10, each), [] as [u64; 0]);
     assert_eq!(log.range(Index(3), Index(5)).count(), 2);
 }
 

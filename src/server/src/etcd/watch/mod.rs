@@ -7,7 +7,6 @@ mod encoding;
 mod large_revision;
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -85,7 +84,7 @@ impl WatchService {
                 None => (success(), None),
             })
         });
-        response_of(Body::new(StreamBody::new(frames.fuse().map(Ok::<_, Infallible>))))
+        response_of(Body::new(StreamBody::new(frames.fuse().map(Ok::<_, !>))))
     }
 
     /// Admits the caller, and returns the parts of the encoded responses.

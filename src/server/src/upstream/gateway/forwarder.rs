@@ -1,6 +1,5 @@
 //! [`Forwarder`]: passes a gateway's requests to its clients of the cluster.
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,7 +56,7 @@ impl GatewayConfig {
 /// Periodically fetches the cluster's members, and adds them to the nodes that the gateway uses.
 ///
 /// Does nothing if `cluster_id` is 0 (unknown). The gateway then uses only the addresses that it was given.
-pub(crate) async fn follow_members(watcher: Client, cluster_id: u64) -> Infallible {
+pub(crate) async fn follow_members(watcher: Client, cluster_id: u64) -> ! {
     loop {
         if cluster_id != 0
             && let Err(why @ Error::Refused { reason: Some(Reason::Store(_)), .. }) =

@@ -158,7 +158,7 @@ impl NodeUpstream {
         if self.node.status(false).await.is_ok_and(|status| status.disk_full) {
             alarms.push(Alarm { kind: AlarmKind::NoSpace, member: self.node.id() });
         }
-        let links = self.node.measurements().await.map(|measured| measured.links).unwrap_or_default();
+        let links = self.node.measurements().await.map_or_default(|measured| measured.links);
         let diverged = links.iter().filter(|link| link.has_diverged && link.is_heard());
         alarms.extend(diverged.map(|link| Alarm { kind: AlarmKind::Corrupt, member: link.peer }));
         alarms

@@ -284,7 +284,7 @@ impl<P: Simulated> World<P, Kv> {
             self.call_replicas((process, node), caller, call, deadline);
         } else {
             let credential = self.credential(node, user, abuse.as_mut());
-            let request = Self::request_for(credential, command, Some(consistency).filter(|_| !is_ordered));
+            let request = Self::request_for(credential, command, (!is_ordered).then_some(consistency));
             self.queue.at(self.now + delay, SimEvent::request(node, caller, request));
         }
         self.queue.at(times_out, SimEvent::GiveUp { client: c, attempt });
