@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::future::{pending, poll_fn};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -53,15 +53,26 @@ pub(super) struct Round {
     sent: Arc<AtomicUsize>,
     /// How many calls of each path the victims have accepted, or made.
     calls: Arc<Mutex<BTreeMap<String, usize>>>,
+    is_cut_off: Arc<AtomicBool>,
 }
 
 impl Round {
     fn new() -> Self {
-        Self { runtime: Runtime::new().unwrap(), sent: Arc::default(), calls: Arc::default() }
+        Self {
+            runtime: Runtime::new().unwrap(),
+            sent: Arc::default(),
+            calls: Arc::default(),
+            is_cut_off: Arc::default(),
+        }
     }
 
     pub(super) fn has_reached(&self, path: &str) -> bool {
         self.calls.lock().unwrap().contains_key(path)
+    }
+
+    /// Whether a call has lost its connection before it had an answer.
+    pub(super) fn is_cut_off(&self) -> bool {
+        self.is_cut_off.load(Ordering::Relaxed)
     }
 
     /// Lets the attack run until [`ENOUGH_BYTES`] are sent, nothing is sent for [`STALL`], or `max_time` has passed.
@@ -106,10 +117,12 @@ impl Adversary {
                 let mut channel = channel.clone();
                 let sent = Arc::clone(&round.sent);
                 let calls = Arc::clone(&round.calls);
+                let is_cut_off = Arc::clone(&round.is_cut_off);
                 round.runtime.spawn(async move {
-                    poll_fn(|context| channel.poll_ready(context)).await.ok()?;
+                    let note_loss = |_| is_cut_off.store(true, Ordering::Relaxed);
+                    poll_fn(|context| channel.poll_ready(context)).await.map_err(note_loss).ok()?;
                     sent.fetch_add(path.len(), Ordering::Relaxed);
-                    let unread = channel.call(request).await.ok()?;
+                    let unread = channel.call(request).await.map_err(note_loss).ok()?;
                     if !unread.headers().contains_key("grpc-status") {
                         *calls.lock().unwrap().entry(path).or_default() += 1;
                     }

@@ -155,11 +155,17 @@ impl Siege {
     /// Makes every attack on these methods of node 1. The cluster must take a write during each attack.
     fn call_node(&self, methods: &[MethodDescriptor], is_removed: bool) {
         for attack in Attack::ALL {
-            let round = self.adversary.call(&format!("https://{}", self.lab.address(1)), methods, attack);
+            let call = || self.adversary.call(&format!("https://{}", self.lab.address(1)), methods, attack);
+            let mut round = call();
             if Audience::of(&methods[0]) == Audience::Protocol && attack == Attack::Unfinished && !is_removed
             {
-                let is_open = |method| round.has_reached(&path_of(method));
-                eventually("the node accepts all lanes", || methods.iter().all(is_open).then_some(()));
+                eventually("the node accepts all lanes", || {
+                    // The node closes connections while those of the previous attack still fill the member's account.
+                    if round.is_cut_off() {
+                        round = call();
+                    }
+                    methods.iter().all(|method| round.has_reached(&path_of(method))).then_some(())
+                });
             }
             round.exhaust(attack.max_time(), self.patience);
             self.lab.put("k", "during");
