@@ -73,8 +73,8 @@ fn keep_in_small_pages(_bytes: usize) {}
 fn configure_allocator() {
     keep_in_small_pages(SMALL_HEAP_BYTES);
     // A thread that reclaimed a page by freeing a block in it would keep the page while it is idle, even after the
-    // snapshot thread has freed all its other blocks.
-    option_set(sys::mi_option_page_reclaim_on_free, -1);
+    // snapshot thread has freed all its other blocks. The allocator reads `page_reclaim_on_free` before `main` runs.
+    option_set(sys::mi_option_page_max_reclaim, 0);
     // By default, free pages wait for a multiple of the delay.
     option_set(sys::mi_option_arena_purge_mult, 1);
     option_set(sys::mi_option_arena_purge_min_size, MIN_PURGE_KIB);
