@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use consensusctl_cluster::{FreePorts, free_ports};
 use fantoccini::actions::{InputSource, MouseActions, PointerAction};
+use fantoccini::elements::Element;
 use fantoccini::{Client, ClientBuilder, Locator};
 use hyper_util::client::legacy::connect::HttpConnector;
 use nix::sys::signal::{Signal, killpg};
@@ -13,6 +14,21 @@ use nix::unistd::{Pid, geteuid};
 
 use crate::clients::installed;
 use crate::support::{Running, TIMEOUT};
+
+/// A script that stops the next click, unless it is on the given element. The driver clicks where an element was a
+/// moment ago.
+const AIM: &str = "
+    const target = arguments[0].closest('select') ?? arguments[0];
+    const aim = window.aim = { hasMissed: false, end: new AbortController() };
+    addEventListener('click', (event) => {
+        aim.hasMissed = !event.composedPath().includes(target);
+        if (!aim.hasMissed) return;
+        event.preventDefault();
+        event.stopImmediatePropagation();
+    }, { capture: true, once: true, signal: aim.end.signal });";
+
+/// A script that undoes [`AIM`], and returns whether it has stopped a click. A click may have opened another page.
+const END_AIM: &str = "window.aim?.end.abort(); return window.aim?.hasMissed";
 
 /// A browser that shows a page.
 pub(crate) struct Browser {
@@ -122,9 +138,9 @@ impl Browser {
     async fn click_on(&self, locator: Locator<'_>) {
         let waiting = async {
             loop {
-                // The page may replace the element at any time.
+                // The page may replace or move the element at any time.
                 if let Ok(element) = self.client.find(locator).await
-                    && element.click().await.is_ok()
+                    && self.hit(&element).await
                 {
                     return;
                 }
@@ -134,6 +150,16 @@ impl Browser {
         tokio::time::timeout(TIMEOUT, waiting)
             .await
             .unwrap_or_else(|_| panic!("cannot click on {locator:?}"));
+    }
+
+    /// Clicks once, and returns whether the click reached the element. A click that lands elsewhere has no effect.
+    async fn hit(&self, element: &Element) -> bool {
+        if self.client.execute(AIM, vec![serde_json::json!(element)]).await.is_err() {
+            return false;
+        }
+        let is_clicked = element.click().await.is_ok();
+        let has_missed = self.evaluate(END_AIM).await == true;
+        is_clicked && !has_missed
     }
 
     /// Clicks twice with the mouse.
