@@ -9,7 +9,8 @@ use std::process::{Command, Stdio};
 
 use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{free_ports, host_folder};
-use consensusctl_core::NodeId;
+use consensusctl_core::{CommitPoint, NodeId};
+use consensusctl_kv::RangeRequest;
 use consensusctl_wal::{Identity, PeerMarkers, RealDisk, RollbackMarker};
 
 use crate::support::{CommandOutput, Lab, Mode, Node, Running, eventually};
@@ -142,6 +143,15 @@ impl Hosts {
                 |line: &str| line.starts_with(&format!("peer = {id} ")) && line.contains(&format!(" {run} "));
             peers.lines().any(is_it).then_some(())
         });
+    }
+
+    /// Waits until a node has written down what it now knows to be committed, and returns that.
+    fn saves_commit(&self, id: u64) -> CommitPoint {
+        let committed = self.number(id, "committed");
+        eventually("the node has written down what is committed", || {
+            let known = PeerMarkers::read(&RealDisk, &self.path(id, "data")).unwrap();
+            known.committed.latest.filter(|point| point.index.0 >= committed)
+        })
     }
 
     /// Stops a node, and replaces its data by a copy.
@@ -388,42 +398,77 @@ fn a_copy_from_when_a_node_was_alone_keeps_nothing_that_it_wrote_meanwhile() {
     assert_ne!(hosts.lab.run(&read).code, 0, "the key is gone");
 }
 
-#[test]
-fn an_old_copy_that_nobody_notices_in_time_raises_an_alarm() {
+/// Returns a stopped cluster whose nodes 2 and 3 have old copies of their data, and the last entry that only node 1 has.
+fn hosts_with_lost_writes() -> (Hosts, CommitPoint) {
     let mut hosts = Hosts::new("raft", 3);
     hosts.nodes.clear();
     for id in [2, 3] {
         copy(&hosts.path(id, "data"), &hosts.path(id, "old"));
     }
     (1..=3).for_each(|id| hosts.start(id, &[]));
-    let committed = |hosts: &Hosts| {
-        PeerMarkers::read(&RealDisk, &hosts.path(1, "data"))
-            .unwrap()
-            .committed
-            .map_or(0, |point| point.index.0)
-    };
     (0..10).for_each(|_| hosts.put("lost"));
-    let last = hosts.number(1, "committed");
-    eventually("node 1 has written down what is committed", || (committed(&hosts) >= last).then_some(()));
+    let lost = hosts.saves_commit(1);
     hosts.nodes.clear();
     // It would expose the others, and with two older copies of three there would be no quorum.
     let known = PeerMarkers::read(&RealDisk, &hosts.path(1, "data")).unwrap();
-    let epoch = known.committed.unwrap().epoch.0;
     PeerMarkers { of: BTreeMap::new(), ..known }
         .write(&RealDisk, &hosts.path(1, "data"), &hosts.owner(1))
         .unwrap();
     for id in [2, 3] {
         hosts.put_back(id, "old");
     }
+    (hosts, lost)
+}
+
+#[test]
+fn an_old_copy_that_nobody_notices_in_time_raises_an_alarm() {
+    let (mut hosts, lost) = hosts_with_lost_writes();
     eventually("a later term", || {
         for id in [2, 3] {
             hosts.start(id, &[]);
         }
         hosts.put("2");
-        (hosts.number(2, "epoch") > epoch).then_some(())
+        (hosts.number(2, "epoch") > lost.epoch.0).then_some(())
     });
     hosts.start(1, &[]);
     hosts.raises_alarm();
+}
+
+/// The old copies usually elect a leader for the very term of the lost writes.
+#[test]
+fn a_snapshot_does_not_replace_the_last_copy_of_lost_writes() {
+    let (mut hosts, lost) = hosts_with_lost_writes();
+    for id in [2, 3] {
+        let file = hosts.path(id, "cluster.toml");
+        let eager = "\n[raft]\nsnapshot_log_bytes = 1\nkeep_log_bytes = 0\n";
+        fs::write(&file, fs::read_to_string(&file).unwrap() + eager).unwrap();
+        hosts.start(id, &[]);
+    }
+    let filler = "x".repeat(10_000);
+    eventually("snapshots far beyond the lost writes", || {
+        hosts.put(&filler);
+        [2, 3].iter().all(|id| hosts.number(*id, "snapshot") > 2 * lost.index.0).then_some(())
+    });
+    // After a restart, the logs begin at the snapshots, and nothing is kept for node 1.
+    for id in [2, 3] {
+        hosts.put("2");
+        hosts.saves_commit(id);
+        hosts.start(id, &[]);
+    }
+    hosts.put("2");
+    hosts.start(1, &[]);
+    hosts.raises_alarm();
+    hosts.reports("keeps committed entries");
+
+    hosts.nodes.clear();
+    let data = hosts.path(1, "data");
+    let backup = hosts.path(1, "recovered.backup");
+    hosts
+        .run(&["cluster", "recover", "--data-dir", data.to_str().unwrap(), "--out", backup.to_str().unwrap()])
+        .ok();
+    let saved = consensusctl_cluster::read_backup(&backup, |input| input).unwrap().state;
+    let found = saved.range(&RangeRequest { key: "a".into(), ..RangeRequest::default() }).unwrap();
+    assert_eq!(found.kvs[0].value, "lost");
 }
 
 #[test]

@@ -420,7 +420,11 @@ async fn actions_go_only_to_the_cluster_that_the_address_names_and_the_page_show
     lab.run(&["cluster", "up", "--in-process", "--config", other.config().to_str().unwrap()]).ok();
     let browser = Browser::open(&page.replace("#lab", "#missing")).await;
     browser.sees("#cluster", "missing (deleted)").await;
-    assert_eq!(browser.text("#links").await, "", "the cards will appear in this place, and would get its click");
+    assert_eq!(
+        browser.text("#links").await,
+        "",
+        "the cards will appear in this place, and would get its click"
+    );
     browser.evaluate(NOTE_ACTIONS).await;
     for name in ["lab", "other", "missing"] {
         let change = format!(

@@ -147,6 +147,7 @@ extern crate self as consensusctl_core;
 mod backoff;
 mod byzantine;
 mod codec;
+mod commit_history;
 mod keys;
 pub mod machine;
 mod membership;
@@ -169,6 +170,7 @@ pub use byzantine::evidence::{
     TrustedCluster,
 };
 pub use codec::{Decode, DecodeError, Encode, Reader, Tagged, put_bytes};
+pub use commit_history::{CommitHistory, CommitPoint, EpochStart};
 pub use keys::{BadKey, KeyChanges, KeyUses, Keys, PublicKey, Scheme, SecretKey, Signature, unhex};
 pub use machine::{SimpleStateMachine, State, StateMachine, UnknownCommand};
 pub use membership::configuration::diff::ConfigurationDiff;

@@ -141,16 +141,6 @@ impl DataId {
     }
 }
 
-/// A slot that was known to be committed during the epoch in which it was proposed. The leaders of that epoch and of
-/// all later epochs must have the slot.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct CommitPoint {
-    /// The epoch in which the slot was proposed.
-    pub epoch: Epoch,
-    /// The replica's commit index at that time.
-    pub index: Index,
-}
-
 /// Time on one node's monotonic clock, since that clock's own origin. It never goes backward. Times of different nodes
 /// cannot be compared.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]

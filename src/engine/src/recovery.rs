@@ -7,7 +7,7 @@ use std::time::Duration;
 use consensusctl_core::machine::{Restore, RestoreError, is_housekeeping};
 use consensusctl_core::text::shell_path;
 use consensusctl_core::{
-    Attack, CommitPoint, Committed, Configuration, DataId, Decode, DecodeError, Epoch, FaultModel,
+    Attack, CommitHistory, Committed, Configuration, DataId, Decode, DecodeError, Epoch, FaultModel,
     FullProtocol, Index, Keys, Lsn, NodeId, Protocol, RecoverError, Recovered, SecretKey, Setup,
     SnapshotMeta, State, StateMachine, Time, WallTime, probe,
 };
@@ -45,9 +45,9 @@ pub struct EngineConfig<P: Protocol> {
     /// If the data directory has this id, its log and snapshot are moved aside instead of being loaded, because they
     /// may conflict with the cluster's history.
     pub set_aside: Option<DataId>,
-    /// A slot that the node knew to be committed before this start. The protocol uses it to detect the loss of
-    /// committed writes.
-    pub committed: Option<CommitPoint>,
+    /// What the node knew to be committed before this start. The protocol uses it to detect the loss of committed
+    /// writes.
+    pub committed: CommitHistory,
     /// The wall-clock time at startup.
     ///
     /// The node derives its incarnation number, which identifies this start, from this time. If the caller knows of a
@@ -233,8 +233,8 @@ pub fn open<P: FullProtocol, M: StateMachine>(
     try_later_slots(&executor, &later, P::FAULT_MODEL, &mut check)?;
     consistency.on_replayed(&executor.take_results(SampleRequest::default()), &check);
     protocol.set_attack(config.attack, is_housekeeping::<M>).map_err(OpenError::Attack)?;
-    if let Some(committed) = config.committed.filter(|_| newer.is_none()) {
-        protocol.remember(committed);
+    if newer.is_none() {
+        protocol.remember(config.committed);
     }
     let checker = protocol.checker();
     let applied = executor.state().applied;

@@ -11,7 +11,7 @@ use consensusctl_coordination::{
 use consensusctl_core::machine::{Observer, PIECE_BYTES};
 use consensusctl_core::text::counted;
 use consensusctl_core::transport::Wire;
-use consensusctl_core::{FaultModel, Index, NodeId, StateMachine};
+use consensusctl_core::{CommitHistory, FaultModel, Index, NodeId, StateMachine};
 use consensusctl_engine::{CoreLoop, Effects, EngineConfig, OpenError, Opened};
 use consensusctl_net::tls::{ClientPolicy, MemberProof};
 use consensusctl_net::transport::{
@@ -442,7 +442,7 @@ fn open<P: Wire, M: StateMachine>(
         create: config.create,
         known: None,
         set_aside: None,
-        committed: None,
+        committed: CommitHistory::default(),
         started: wall_time(),
         seed: rand::random(),
         now: clock.now(),

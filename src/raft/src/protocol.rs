@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consensusctl_core::{
-    ByzantineFaults, CommitPoint, Configuration, DisasterRecovery, FailureDetection, Input, Inspection,
+    ByzantineFaults, CommitHistory, Configuration, DisasterRecovery, FailureDetection, Input, Inspection,
     InvalidOption, Lsn, Message as _, NodeId, OptionRules, Presentation, Pressure, Protocol, Reconfiguration,
     RecoverError, Recovered, Refused, Release, Remains, Salvaged, Setup, Shortage, Status, Time,
     TrustedCluster, Vocabulary,
@@ -180,12 +180,12 @@ impl DisasterRecovery for Raft {
         crate::recover::salvage(trusted, remains)
     }
 
-    fn commit_point(&self) -> Option<CommitPoint> {
-        self.server.commit_point
+    fn commit_history(&self) -> CommitHistory {
+        self.server.history.clone()
     }
 
-    fn remember(&mut self, committed: CommitPoint) {
-        self.server.commit_point = Some(committed);
+    fn remember(&mut self, committed: CommitHistory) {
+        self.server.history = committed;
     }
 }
 

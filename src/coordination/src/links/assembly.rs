@@ -116,7 +116,7 @@ pub fn assemble<P: FullProtocol, M: StateMachine>(
         shared_options: shared_options.into_iter().map(|(name, value)| (name.to_owned(), value)).collect(),
         founding,
     };
-    let (handshake, commits) = found.begin(setup, replica.commit_point());
+    let (handshake, commits) = found.begin(setup, replica.commit_history());
     let markers = MarkerKeeper {
         disk: host.marker_disk,
         dir,

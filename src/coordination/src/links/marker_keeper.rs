@@ -34,7 +34,7 @@ impl MarkerKeeper {
     }
 
     /// The markers that the file should hold now.
-    pub fn current(&self, handshake: &Handshake, commits: Commits) -> PeerMarkers {
+    pub fn current(&self, handshake: &Handshake, commits: &Commits) -> PeerMarkers {
         let mut known = handshake.remembered().clone();
         known.reached = handshake.marker().or(self.reached_before);
         commits.add_to(known, self.incarnation)
@@ -93,7 +93,7 @@ mod tests {
             saved: PeerMarkers { floor: Some(3), ..PeerMarkers::default() },
         };
         let handshake = Handshake::new(HandshakeSetup::default(), PeerMarkers::default());
-        let current = keeper.current(&handshake, Commits::default());
+        let current = keeper.current(&handshake, &Commits::default());
         keeper.save_start().unwrap();
         assert_eq!(on_disk(), (Some(3), false));
         keeper.save_for_stop(&current).unwrap();

@@ -9,7 +9,7 @@
 
 use consensusctl_core::machine::ClientTable;
 use consensusctl_core::{
-    CommitPoint, Committed, DataId, DisasterRecovery, Index, NodeId, Protocol, WallTime, probe,
+    CommitHistory, Committed, DataId, DisasterRecovery, Index, NodeId, Protocol, WallTime, probe,
 };
 use consensusctl_engine::EngineConfig;
 use consensusctl_wal::{PeerMarkers, RollbackMarker};
@@ -28,9 +28,9 @@ const UNSEEN_INCARNATIONS: u64 = 30_000;
 ///
 /// This information is saved across restarts. If the node's data directory is replaced by an older copy, the
 /// information shows whether writes may have been lost.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Commits {
-    point: Option<CommitPoint>,
+    history: CommitHistory,
     /// Whether the node has taken part in committing a slot since it started.
     has_decided: bool,
     /// Whether the node has committed a slot as the only voter since it started.
@@ -58,12 +58,13 @@ impl Commits {
                 .iter()
                 .any(|proposal| (proposal.id.origin, proposal.id.incarnation) == (me, incarnation))
         };
-        let point = replica.commit_point();
+        let history = replica.commit_history();
         let members = replica.configuration();
         let is_alone =
             members.is_voter(me) && members.members().all(|(id, member)| id == me || !member.votes());
         // Under BFT, there is no commit point, and a copy among several voters is one of the tolerated faults.
-        self.has_decided |= std::mem::replace(&mut self.point, point) != point || is_alone;
+        self.has_decided |= self.history.latest != history.latest || is_alone;
+        self.history = history;
         self.was_alone |= is_alone;
         if self.has_decided {
             self.answered =
@@ -75,9 +76,9 @@ impl Commits {
     ///
     /// `known` is what the node has learned from handshakes with its peers. `incarnation` identifies the current start
     /// of the node.
-    pub fn add_to(self, known: PeerMarkers, incarnation: u64) -> PeerMarkers {
-        let markers =
-            PeerMarkers { committed: self.point, answered: self.answered, lost: self.lost, ..known };
+    pub fn add_to(&self, known: PeerMarkers, incarnation: u64) -> PeerMarkers {
+        let committed = self.history.clone();
+        let markers = PeerMarkers { committed, answered: self.answered, lost: self.lost, ..known };
         if markers.old_copy.is_none() {
             return markers;
         }
@@ -113,7 +114,7 @@ impl Markers {
     ///
     /// If the data directory turns out to be an older copy, it gets the id `new_id` or a higher id.
     pub fn inform<P: Protocol>(&self, config: EngineConfig<P>, new_id: DataId) -> EngineConfig<P> {
-        let PeerMarkers { old_copy, floor, set_aside, committed, .. } = self.of_peers;
+        let PeerMarkers { old_copy, floor, set_aside, .. } = self.of_peers;
         let unseen = if Some(config.started.0) < floor {
             UNSEEN_INCARNATIONS + config.seed % UNSEEN_INCARNATIONS
         } else {
@@ -128,22 +129,22 @@ impl Markers {
             known: RollbackMarker::furthest(self.own, &self.of_peers)
                 .map(|known| (known, new_id.above(floor))),
             set_aside: old_copy.filter(|_| set_aside),
-            committed,
+            committed: self.of_peers.committed.clone(),
             started: config.started.max(WallTime(floor + 1)),
             ..config
         }
     }
 
-    /// Records a new start of the node, and returns its handshake state and its commit tracker. `point` is the
-    /// recovered replica's commit point.
+    /// Records a new start of the node, and returns its handshake state and its commit tracker. `history` is that
+    /// of the recovered replica.
     ///
     /// [`of_peers`](Self::of_peers) must be saved to disk before the handshake is used.
-    pub fn begin(&mut self, setup: HandshakeSetup, point: Option<CommitPoint>) -> (Handshake, Commits) {
+    pub fn begin(&mut self, setup: HandshakeSetup, history: CommitHistory) -> (Handshake, Commits) {
         self.of_peers.runs.begin(&setup.run);
         let PeerMarkers { answered, lost, .. } = self.of_peers;
         (
             Handshake::new(setup, self.of_peers.clone()),
-            Commits { point, answered, lost, ..Commits::default() },
+            Commits { history, answered, lost, ..Commits::default() },
         )
     }
 
@@ -160,7 +161,7 @@ impl Markers {
 #[cfg(test)]
 mod tests {
     use consensusctl_core::testing::Toy;
-    use consensusctl_core::{Epoch, Proposal, RequestId};
+    use consensusctl_core::{CommitPoint, Epoch, EpochStart, Proposal, RequestId};
 
     use super::*;
     use crate::links::tests::engine_config;
@@ -169,7 +170,7 @@ mod tests {
     /// of the `PeerMarkers` that it saves.
     ///
     /// The node is in incarnation 9, and its peer remembers incarnation 5.
-    fn exposed(commits: Commits) -> (bool, Option<Index>) {
+    fn exposed(commits: &Commits) -> (bool, Option<Index>) {
         let known =
             PeerMarkers { old_copy: Some(DataId::BOOTSTRAP), floor: Some(5), ..PeerMarkers::default() };
         let written = commits.add_to(known, 9);
@@ -178,13 +179,13 @@ mod tests {
 
     #[test]
     fn only_a_copy_that_has_decided_something_sets_its_log_aside() {
-        assert_eq!(exposed(Commits::default()), (false, None));
-        assert_eq!(exposed(Commits { has_decided: true, ..Commits::default() }), (true, None));
+        assert_eq!(exposed(&Commits::default()), (false, None));
+        assert_eq!(exposed(&Commits { has_decided: true, ..Commits::default() }), (true, None));
     }
 
     #[test]
     fn writes_are_lost_if_any_incarnation_of_the_copy_has_committed_them() {
-        let lost = |run| exposed(Commits { answered: Some((run, Index(3))), ..Commits::default() }).1;
+        let lost = |run| exposed(&Commits { answered: Some((run, Index(3))), ..Commits::default() }).1;
         assert_eq!([5, 8, 9].map(lost), [None, Some(Index(3)), Some(Index(3))]);
     }
 
@@ -192,12 +193,16 @@ mod tests {
     fn the_next_incarnation_keeps_what_is_not_reported_yet() {
         let of_peers =
             PeerMarkers { answered: Some((8, Index(4))), lost: Some(Index(3)), ..PeerMarkers::default() };
-        let (_, commits) =
-            Markers { own: None, of_peers: of_peers.clone() }.begin(HandshakeSetup::default(), None);
+        let (_, commits) = Markers { own: None, of_peers: of_peers.clone() }
+            .begin(HandshakeSetup::default(), CommitHistory::default());
         assert_eq!(commits.add_to(PeerMarkers::default(), 9), of_peers);
     }
 
-    const POINT: Option<CommitPoint> = Some(CommitPoint { epoch: Epoch(1), index: Index(2) });
+    fn history() -> CommitHistory {
+        let latest = Some(CommitPoint { epoch: Epoch(1), index: Index(2) });
+        let start = EpochStart { epoch: Epoch(1), index: Index(1), previous: Epoch(0), request: None };
+        CommitHistory { latest, epoch_starts: [start].into() }
+    }
 
     #[test]
     fn a_node_notes_its_own_last_command_once_its_commit_point_changes() {
@@ -206,11 +211,11 @@ mod tests {
             let proposal = Proposal { id, time: WallTime(0), command: "put".into() };
             Committed::new(Index(index), Epoch(1), vec![proposal])
         });
-        for (point, lost) in [(None, None), (POINT, Some(Index(3)))] {
-            let (_, mut commits) = Markers::default().begin(HandshakeSetup::default(), point);
-            assert_eq!(commits.add_to(PeerMarkers::default(), 9).committed, point);
+        for (history, lost) in [(CommitHistory::default(), None), (history(), Some(Index(3)))] {
+            let (_, mut commits) = Markers::default().begin(HandshakeSetup::default(), history.clone());
+            assert_eq!(commits.add_to(PeerMarkers::default(), 9).committed, history);
             commits.on_commit((NodeId(1), 9), &Toy, &slots);
-            assert_eq!(exposed(commits), (lost.is_some(), lost));
+            assert_eq!(exposed(&commits), (lost.is_some(), lost));
         }
     }
 
@@ -231,7 +236,7 @@ mod tests {
             old_copy: Some(id),
             floor: Some(50),
             set_aside: true,
-            committed: POINT,
+            committed: history(),
             ..PeerMarkers::default()
         };
         let markers = Markers { own: None, of_peers };
@@ -241,7 +246,7 @@ mod tests {
             let config = markers.inform(config, id);
             assert_eq!((config.started, config.create), (WallTime(floor + 1), Some(id.above(floor))));
             assert_eq!(config.known, Some((RollbackMarker::beyond(id), id.above(floor))));
-            assert_eq!((config.set_aside, config.committed), (Some(id), POINT));
+            assert_eq!((config.set_aside, config.committed), (Some(id), history()));
         }
     }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use consensusctl_core::{
-    Configuration, DataId, Keys, Lsn, NodeId, Protocol, Scheme, SecretKey, Time, WallTime,
+    CommitHistory, Configuration, DataId, Keys, Lsn, NodeId, Protocol, Scheme, SecretKey, Time, WallTime,
 };
 use consensusctl_engine::EngineConfig;
 use consensusctl_telemetry::WireVersions;
@@ -28,7 +28,7 @@ pub(super) fn engine_config<P: Protocol>(options: P::Options) -> EngineConfig<P>
         create: Some(DataId::BOOTSTRAP),
         known: None,
         set_aside: None,
-        committed: None,
+        committed: CommitHistory::default(),
         started: WallTime(0),
         seed: 7,
         now: Time::ZERO,

@@ -12,7 +12,7 @@ use super::status::TraceEvent;
 use super::vocabulary::Vocabulary;
 use super::{BootstrapMember, InvalidOption, Proposal, Protocol, RecoverError, Salvaged};
 use crate::{
-    Attack, AttackKind, CommitPoint, Configuration, Epoch, IsHousekeeping, Judgement, NodeId, Proofs,
+    Attack, AttackKind, CommitHistory, Configuration, Epoch, IsHousekeeping, Judgement, NodeId, Proofs,
     ProvenMembers, Time, TrustedCluster,
 };
 
@@ -161,19 +161,19 @@ pub trait DisasterRecovery: Protocol {
         Vec::new()
     }
 
-    /// The latest slot that the replica knows to be committed. The node saves this point across restarts, to detect
-    /// lost writes.
+    /// What the replica knows to be committed. The node saves this across restarts, to detect lost writes.
     ///
-    /// Only for protocols that trust their leader and do not log their commit index. Other protocols return `None`.
-    fn commit_point(&self) -> Option<CommitPoint> {
-        None
+    /// Only for protocols that trust their leader and do not log their commit index. Other protocols return an empty
+    /// history.
+    fn commit_history(&self) -> CommitHistory {
+        CommitHistory::default()
     }
 
-    /// Gives a restarted replica the [`commit_point`](Self::commit_point) that was saved before the restart.
+    /// Gives a restarted replica the [`commit_history`](Self::commit_history) that was saved before the restart.
     ///
-    /// The replica uses the point only to report a leader that contradicts it: see
+    /// The replica uses the history only to report a leader that contradicts it: see
     /// [`Status::lost`](crate::Status::lost).
-    fn remember(&mut self, _committed: CommitPoint) {}
+    fn remember(&mut self, _committed: CommitHistory) {}
 }
 
 /// The attacks on a Byzantine fault tolerant protocol, and the evidence against attackers. By default, a protocol has

@@ -13,8 +13,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use consensusctl_core::machine::PIECE_BYTES;
 use consensusctl_core::{
-    Committed, Configuration, DataId, Encode, Epoch, Index, Input, Keys, Lsn, NodeId, Proposal, RequestId,
-    Ticket, Time, WallTime,
+    CommitHistory, Committed, Configuration, DataId, Encode, Epoch, Index, Input, Keys, Lsn, NodeId,
+    Proposal, RequestId, Ticket, Time, WallTime,
 };
 use consensusctl_kv::{Command, Op, PutRequest, RangeRequest, Reply, Store};
 use consensusctl_raft::{Options, Raft};
@@ -33,7 +33,7 @@ pub(crate) fn config<P: consensusctl_core::Protocol>(options: P::Options) -> Eng
         create: Some(DataId::BOOTSTRAP),
         known: None,
         set_aside: None,
-        committed: None,
+        committed: CommitHistory::default(),
         started: WallTime::default(),
         seed: 1,
         now: Time::ZERO,

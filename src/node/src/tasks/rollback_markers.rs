@@ -135,7 +135,7 @@ pub(crate) fn run_markers(
     end: &Receiver<ToMarkers>,
 ) -> Result<(), NodeFailure> {
     let write_own = || own_file.write(handshake.with(|it, _| it.marker()));
-    let current = |keeper: &MarkerKeeper| handshake.with(|it, _| keeper.current(it, *commits.lock()));
+    let current = |keeper: &MarkerKeeper| handshake.with(|it, _| keeper.current(it, &commits.lock()));
     let reason = loop {
         own_file.fault.send_replace(write_own().err().as_ref().and_then(storage_fault));
         let markers = current(&keeper);

@@ -6,8 +6,8 @@ pub(crate) mod lanes;
 
 use bytes::Bytes;
 use consensusctl_core::{
-    DataId, Heartbeat, Index, MessageKind, MessagePhase, Outline, Proposal, RejectReason, RequestId, Scope,
-    SnapshotMeta,
+    DataId, EpochStart, Heartbeat, Index, MessageKind, MessagePhase, Outline, Proposal, RejectReason,
+    RequestId, Scope, SnapshotMeta,
 };
 
 use crate::storage::record::{Entry, HEADER_BYTES, Term, proposal_size};
@@ -142,7 +142,13 @@ pub(crate) struct InstallSnapshot {
     /// The number of the piece, starting at 0.
     pub(crate) number: u32,
     pub(crate) data: Bytes,
+    /// In piece 0: where the latest terms start in the leader's committed log. Raft does not need them. They let the
+    /// receiver notice that the snapshot lacks committed entries.
+    pub(crate) term_starts: Vec<EpochStart>,
 }
+
+/// The number of terms whose starts a server remembers and sends.
+pub(crate) const MAX_TERM_STARTS: usize = 256;
 
 /// The response to [`InstallSnapshot`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -254,7 +260,9 @@ impl consensusctl_core::Message for Message {
         HEADER_BYTES
             + match &self.body {
                 Body::AppendEntries(append) => append.entries.iter().map(Entry::size).sum(),
-                Body::InstallSnapshot(piece) => piece.data.len() + piece.meta.configuration.size(),
+                Body::InstallSnapshot(piece) => {
+                    piece.data.len() + piece.meta.configuration.size() + size_of_val(&*piece.term_starts)
+                }
                 Body::Forward(forward) => forward.proposals.iter().map(proposal_size).sum(),
                 Body::ForwardRejected(rejected) => rejected.ids.len() * size_of::<RequestId>(),
                 _ => 0,

@@ -29,7 +29,7 @@ fn each_message_with_a_payload_is_described_and_measured() {
         digest: Digest::default(),
         pieces: 3,
     };
-    let piece = InstallSnapshot { meta, number: 2, data };
+    let piece = InstallSnapshot { meta, number: 2, data, term_starts: Vec::new() };
     let forward = Forward { attempt, proposals: vec![proposal; 2] };
     let rejected = ForwardRejected { ids: vec![id; 3], reason: RejectReason::TooLarge };
     let reason = rejected.reason.to_string();

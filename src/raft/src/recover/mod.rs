@@ -18,8 +18,8 @@ use std::sync::Arc;
 
 use consensusctl_core::transport::Paths;
 use consensusctl_core::{
-    Committed, Configuration, Incomplete, Index, Lsn, NodeId, RecoverError, Recovered, Remains, Salvaged,
-    Setup, SnapshotMeta, TrustedCluster,
+    CommitHistory, Committed, Configuration, Incomplete, Index, Lsn, NodeId, RecoverError, Recovered,
+    Remains, Salvaged, Setup, SnapshotMeta, TrustedCluster,
 };
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng as _;
@@ -93,7 +93,7 @@ pub(crate) fn recover(
         commit_index,
         recorded_commit: commit_index,
         applied: commit_index,
-        commit_point: None,
+        history: CommitHistory::default(),
         lost: None,
         election,
         clients,

@@ -3,32 +3,65 @@
 //! If a server forgets what it has acknowledged and nobody notices, a leader can be elected that lacks committed
 //! entries. That leader then tries to replace the entries on the servers that still have them. Those servers cannot undo that
 //! election, but they report it, and keep the entries for `cluster recover`. The check needs only a [`CommitPoint`], which
-//! outlasts a restart: by leader completeness
-//! (§5.4.3), the log of every leader from the commit point's term on goes through that point, and terms never decrease
-//! along a log.
+//! outlasts a restart: by leader completeness (§5.4.3), the log of every leader from the commit point's term on goes
+//! through that point, and terms never decrease along a log.
 //!
-//! Left out: a leader's snapshot that ends after the commit point says nothing about the entries in it.
+//! A snapshot has no entries to check. So every server also remembers where each term [starts](EpochStart) in its
+//! committed log, and a leader sends these starts with its snapshot. They give the terms of the entries in it.
 
 use std::cmp::Ordering;
+use std::sync::Arc;
 
-use consensusctl_core::{CommitPoint, Index, LostCommit, TraceEvent};
+use consensusctl_core::{CommitPoint, EpochStart, Index, LostCommit, TraceEvent};
 
 use super::{Out, Server};
-use crate::storage::record::Term;
+use crate::message::{InstallSnapshot, MAX_TERM_STARTS};
+use crate::storage::record::{Entry, Term};
 
 impl Server {
-    /// Remembers the new commit index if its entry is from the current term, so that a later leader that lacks the
-    /// entry can be detected.
-    pub(crate) fn note_commit_point(&mut self) {
+    /// Remembers what a new commit index shows, so that a later leader that lacks the entries can be detected.
+    pub(crate) fn note_commit(&mut self) {
         if self.log.term_at(self.commit_index) == Some(self.term) {
             let point = CommitPoint { epoch: self.term, index: self.commit_index };
-            self.commit_point = self.commit_point.max(Some(point));
+            self.history.latest = self.history.latest.max(Some(point));
+        }
+        self.note_first_request();
+        while let Some(start) = self.next_term_start() {
+            let starts = &self.history.epoch_starts;
+            let kept = &starts[starts.len().saturating_sub(MAX_TERM_STARTS - 1)..];
+            self.history.epoch_starts = [kept, &[start]].concat().into();
+            self.note_first_request();
+        }
+    }
+
+    /// The start of the first committed term that the history lacks.
+    fn next_term_start(&self) -> Option<EpochStart> {
+        let noted = self.history.epoch_starts.last().map_or(Term::ZERO, |start| start.epoch);
+        let noted = noted.max(self.log.base_term());
+        if self.log.term_at(self.commit_index)? <= noted {
+            return None;
+        }
+        let (before, previous) = self.log.last_not_above(self.commit_index, noted);
+        let index = before.next();
+        Some(EpochStart { epoch: self.log.term_at(index)?, index, previous, request: None })
+    }
+
+    /// Adds its request to the latest start of a term, once that request is committed.
+    fn note_first_request(&mut self) {
+        let starts = &mut self.history.epoch_starts;
+        if let Some(start) = starts.last()
+            && start.request.is_none()
+            && start.index < self.commit_index
+            && let Some(request) = self.log.entry(start.index.next()).and_then(Entry::id)
+            && let Some(start) = Arc::make_mut(starts).last_mut()
+        {
+            start.request = Some(request);
         }
     }
 
     /// The last entry that no leader may replace. After a restart, the commit index lags behind the commit point.
     pub(crate) fn last_kept(&self) -> Index {
-        match self.commit_point {
+        match self.history.latest {
             Some(point) if self.log.term_at(point.index) == Some(point.epoch) => {
                 self.commit_index.max(point.index)
             }
@@ -41,12 +74,30 @@ impl Server {
         self.lost.is_some_and(|lost| lost.is_executed)
     }
 
+    /// Checks whether the leader's snapshot lacks committed entries, and records the loss if so.
+    ///
+    /// If the snapshot is to be installed, this server takes over the leader's starts of terms, because it will not see
+    /// the entries.
+    pub(crate) fn check_snapshot_for_loss(&mut self, piece: &InstallSnapshot, out: &mut Out) {
+        self.check_for_loss(piece.meta.index, piece.meta.epoch, out);
+        for start in &piece.term_starts {
+            self.check_for_loss(start.index.prev(), start.previous, out);
+            self.check_for_loss(start.index, start.epoch, out);
+            if let Some(own) = self.history.epoch_starts.iter().find(|own| own.contradicts(start)) {
+                self.note_loss(own.index <= self.last_kept(), out);
+            }
+        }
+        if piece.number == 0 && piece.meta.index > self.commit_index && !self.has_diverged() {
+            self.history.epoch_starts = piece.term_starts.as_slice().into();
+        }
+    }
+
     /// Checks whether the leader has lost committed entries, and records the loss if so.
     ///
     /// `index` and `term` describe an entry in the leader's log. There is a loss if no log could contain both that
-    /// entry and the one at `commit_point`, which this server knows to be committed.
+    /// entry and the one at this server's commit point.
     pub(crate) fn check_for_loss(&mut self, index: Index, term: Term, out: &mut Out) {
-        let Some(point) = self.commit_point.filter(|point| point.epoch <= self.term) else { return };
+        let Some(point) = self.history.latest.filter(|point| point.epoch <= self.term) else { return };
         let fits = match index.cmp(&point.index) {
             Ordering::Less => term <= point.epoch,
             Ordering::Equal => term == point.epoch,
@@ -54,15 +105,18 @@ impl Server {
         };
         let last_kept = self.last_kept();
         let replaces_kept = index <= last_kept && self.log.term_at(index).is_some_and(|own| own != term);
-        if fits && !replaces_kept {
-            return;
+        if !fits || replaces_kept {
+            self.note_loss(replaces_kept || point.index <= last_kept, out);
         }
+    }
+
+    /// Records that the leader lacks committed entries. `is_executed` says whether this server has any of them.
+    fn note_loss(&mut self, is_executed: bool, out: &mut Out) {
+        let index = self.history.latest.map_or(self.commit_index, |point| point.index);
         if self.lost.is_none() {
-            out.trace
-                .push(TraceEvent::Noted { what: "the leader lacks committed entries", index: point.index });
+            out.trace.push(TraceEvent::Noted { what: "the leader lacks committed entries", index });
         }
-        let lost = self.lost.get_or_insert(LostCommit { index: point.index.0, is_executed: false });
-        lost.is_executed |= replaces_kept || point.index <= last_kept;
+        self.lost.get_or_insert(LostCommit { index: index.0, is_executed: false }).is_executed |= is_executed;
     }
 
     /// Why this server cannot follow the leader, for `status`.

@@ -30,8 +30,8 @@ use std::time::Duration;
 use backlog::Backlog;
 use consensusctl_core::transport::Paths;
 use consensusctl_core::{
-    CommitPoint, Configuration, DataId, Index, LostCommit, Lsn, Message as _, NodeId, Outgoing, Output, Role,
-    SnapshotMeta, SnapshotSize, Time, TraceEvent,
+    CommitHistory, Configuration, DataId, Index, LostCommit, Lsn, Message as _, NodeId, Outgoing, Output,
+    Role, SnapshotMeta, SnapshotSize, Time, TraceEvent,
 };
 use election::{Campaign, Campaigning};
 use leader::{Leader, Leading};
@@ -89,9 +89,9 @@ pub(crate) struct Server {
     /// The commit index that a restart would find on disk.
     pub(crate) recorded_commit: Index,
     pub(crate) applied: Index,
-    /// The newest entry that this server saw committed in the entry's own term, possibly before a restart. Used to
-    /// detect a leader that lacks committed entries.
-    pub(crate) commit_point: Option<CommitPoint>,
+    /// What this server knows to be committed, possibly from before a restart. Used to detect a leader that lacks
+    /// committed entries.
+    pub(crate) history: CommitHistory,
     pub(crate) lost: Option<LostCommit>,
 
     pub(crate) election: Election,

@@ -293,6 +293,6 @@ impl Server {
         out.committed.extend(committed);
         self.forget_committed(&out.committed[first_new..]);
         self.trigger_snapshot_if_due(out);
-        self.note_commit_point();
+        self.note_commit();
     }
 }

@@ -237,7 +237,9 @@ impl Leading<'_> {
             _ if piece.number < sending.next => {}
             Some(data) => {
                 let meta = sending.meta.clone();
-                let install = InstallSnapshot { meta, number: piece.number, data };
+                let starts = &self.server.history.epoch_starts;
+                let term_starts = if piece.number == 0 { starts.to_vec() } else { Vec::new() };
+                let install = InstallSnapshot { meta, number: piece.number, data, term_starts };
                 self.server.send(piece.peer, Body::InstallSnapshot(install), Lsn::ZERO, out);
             }
             None if newest > sending.meta.index => return self.start_snapshot(piece.peer, out),
@@ -326,7 +328,7 @@ impl Raft {
             return ignore_kind(out, from, "InstallSnapshot", "this server is the leader of this term");
         }
         self.follow(from, out);
-        self.server.check_for_loss(piece.meta.index, piece.meta.epoch, out);
+        self.server.check_snapshot_for_loss(&piece, out);
         let server = &mut self.server;
         let index = piece.meta.index;
         if index <= server.commit_index {
@@ -428,7 +430,7 @@ impl Server {
             receiving.handed += 1;
             probe!(Trigger, "a follower gets the last piece of a snapshot", if receiving.is_complete());
             receiving.deadline = deadline;
-            let InstallSnapshot { meta, number, data } = piece;
+            let InstallSnapshot { meta, number, data, .. } = piece;
             let piece = SnapshotPiece { peer: from, meta, number, data: Some(data) };
             out.install.push(Install { piece, repair: false });
         } else if !receiving.is_complete() {

@@ -48,6 +48,7 @@ fn piece(meta: &SnapshotMeta, number: u32) -> Body {
         meta: meta.clone(),
         number,
         data: bytes::Bytes::from_static(b"p"),
+        term_starts: Vec::new(),
     })
 }
 

@@ -1,7 +1,7 @@
 //! Converts Raft's messages to those of the proto file.
 
 use bytes::{Bytes, BytesMut};
-use consensusctl_core::{Encode, MembershipError, Proposal, RejectReason, RequestId};
+use consensusctl_core::{Encode, EpochStart, MembershipError, Proposal, RejectReason, RequestId};
 
 use super::pb;
 use super::pb::append_entries_response::{Conflict, Outcome as PbAppendOutcome, Refusal};
@@ -73,7 +73,7 @@ pub(super) fn append_term_over(term: u64) -> pb::AppendEntriesResponse {
 }
 
 pub(super) fn install_snapshot(term: u64, body: InstallSnapshot) -> pb::InstallSnapshotRequest {
-    let InstallSnapshot { meta, number, data } = body;
+    let InstallSnapshot { meta, number, data, term_starts } = body;
     pb::InstallSnapshotRequest {
         term,
         last_included_index: meta.index.0,
@@ -83,6 +83,16 @@ pub(super) fn install_snapshot(term: u64, body: InstallSnapshot) -> pb::InstallS
         pieces: meta.pieces,
         number,
         data,
+        term_starts: term_starts.iter().map(term_start).collect(),
+    }
+}
+
+fn term_start(start: &EpochStart) -> pb::TermStart {
+    pb::TermStart {
+        term: start.epoch.0,
+        index: start.index.0,
+        previous_term: start.previous.0,
+        request: start.request.as_ref().map(request_id),
     }
 }
 

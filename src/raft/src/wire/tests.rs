@@ -2,8 +2,8 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use consensusctl_core::{
-    Configuration, DataId, Digest, Encode, Epoch, Index, Message as _, NodeId, Proposal, RejectReason,
-    RequestId, SnapshotMeta, WallTime,
+    Configuration, DataId, Digest, Encode, Epoch, EpochStart, Index, Message as _, NodeId, Proposal,
+    RejectReason, RequestId, SnapshotMeta, WallTime,
 };
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -34,6 +34,17 @@ fn request_id() -> impl Strategy<Value = RequestId> {
         incarnation,
         counter,
     })
+}
+
+fn term_start() -> impl Strategy<Value = EpochStart> {
+    (any::<u64>(), index(), any::<u64>(), prop::option::of(request_id())).prop_map(
+        |(term, index, previous, request)| EpochStart {
+            epoch: Epoch(term),
+            index,
+            previous: Epoch(previous),
+            request,
+        },
+    )
 }
 
 fn proposal() -> impl Strategy<Value = Proposal> {
@@ -136,8 +147,11 @@ fn body() -> impl Strategy<Value = Body> {
         (any::<u64>(), append_outcome()).prop_map(|(round, outcome)| Body::AppendEntriesResponse(
             AppendEntriesResponse { round, data: DataId(round / 2), outcome }
         )),
-        (meta(), any::<u32>(), bytes())
-            .prop_map(|(meta, number, data)| Body::InstallSnapshot(InstallSnapshot { meta, number, data })),
+        (meta(), any::<u32>(), bytes(), prop::collection::vec(term_start(), 0..3)).prop_map(
+            |(meta, number, data, term_starts)| {
+                Body::InstallSnapshot(InstallSnapshot { meta, number, data, term_starts })
+            }
+        ),
         (index(), install_outcome()).prop_map(|(index, outcome)| Body::InstallSnapshotResponse(
             InstallSnapshotResponse { index, outcome }
         )),

@@ -4,7 +4,8 @@
 use bytes::Bytes;
 use consensusctl_core::transport::Malformed;
 use consensusctl_core::{
-    DataId, Decode, Digest, Epoch, Index, NodeId, Proposal, RejectReason, RequestId, SnapshotMeta, WallTime,
+    DataId, Decode, Digest, Epoch, EpochStart, Index, NodeId, Proposal, RejectReason, RequestId,
+    SnapshotMeta, WallTime,
 };
 
 use super::pb::append_entries_response::{Outcome as PbAppendOutcome, Refusal};
@@ -101,8 +102,18 @@ pub(super) fn install_snapshot(request: pb::InstallSnapshotRequest) -> Result<Me
         digest: Digest(digest),
         pieces: request.pieces,
     };
-    let body = InstallSnapshot { meta, number: request.number, data: request.data };
+    let term_starts = request.term_starts.iter().map(term_start).collect();
+    let body = InstallSnapshot { meta, number: request.number, data: request.data, term_starts };
     Ok(message(request.term, Body::InstallSnapshot(body)))
+}
+
+fn term_start(start: &pb::TermStart) -> EpochStart {
+    EpochStart {
+        epoch: Epoch(start.term),
+        index: Index(start.index),
+        previous: Epoch(start.previous_term),
+        request: start.request.as_ref().map(request_id),
+    }
 }
 
 pub(super) fn install_snapshot_response(

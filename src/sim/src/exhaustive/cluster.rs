@@ -7,8 +7,9 @@ use std::time::Duration;
 use consensusctl_core::machine::PIECE_BYTES;
 use consensusctl_core::simulation::{CheckResult, Fingerprint, InvariantChecker as _, Simulated, Violation};
 use consensusctl_core::{
-    Checked, Committed, Configuration, DataId, Decode, Encode, Index, Input, Keys, Lsn, MembershipRequest,
-    NodeId, Proposal, ReadId, RequestId, Scheme, SimpleStateMachine, StateMachine, Ticket, Time, WallTime,
+    Checked, CommitHistory, Committed, Configuration, DataId, Decode, Encode, Index, Input, Keys, Lsn,
+    MembershipRequest, NodeId, Proposal, ReadId, RequestId, Scheme, SimpleStateMachine, StateMachine, Ticket,
+    Time, WallTime,
 };
 use consensusctl_engine as engine;
 use consensusctl_engine::{
@@ -120,7 +121,7 @@ impl<P: Simulated> ClusterSetup<P> {
             create: Some(DataId::BOOTSTRAP),
             known: None,
             set_aside: None,
-            committed: None,
+            committed: CommitHistory::default(),
             started: WallTime(0),
             seed: id.0,
             now,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use consensusctl_coordination::{AssembledNode, AssemblyError, HostSetup, Launch, assemble};
 use consensusctl_core::simulation::{CheckResult, Fingerprint, InvariantChecker as _, Simulated, Violation};
-use consensusctl_core::{Configuration, FaultModel, NodeId, probe};
+use consensusctl_core::{CommitHistory, Configuration, FaultModel, NodeId, probe};
 use consensusctl_engine::{EngineConfig, ExecutorWork, OpenError};
 use consensusctl_telemetry::{FoundOnDisk, LifecycleFact};
 use consensusctl_wal::{Crash, Disk as _, RollbackMarker, WalError, WalOptions};
@@ -103,7 +103,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             create: (!node.storage.initialised).then_some(node.storage.data),
             known: None,
             set_aside: None,
-            committed: None,
+            committed: CommitHistory::default(),
             started: self.wall_time(n),
             seed: salt.value(),
             now: node.clock.at(self.now),

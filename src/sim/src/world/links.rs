@@ -128,7 +128,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// afterwards.
     pub(super) fn write_markers(&mut self, n: usize) -> CheckResult {
         let NodeLinks { markers, handshake, commits, .. } = &mut self.replica(n).links;
-        let current = markers.current(handshake, *commits);
+        let current = markers.current(handshake, commits);
         match markers.save_round(current) {
             Ok(saved) => handshake.on_stored(saved),
             Err(error) => return self.disk_failed(n, &error),
@@ -395,7 +395,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             return Err(Violation::new("restarts-have-causes", detail));
         }
         let NodeLinks { markers, handshake, commits, .. } = &mut self.replica(n).links;
-        let current = markers.current(handshake, *commits);
+        let current = markers.current(handshake, commits);
         // If this fails, it learns it again.
         let is_saved = markers.save_for_restart(current, floor).is_ok();
         self.nodes[n].storage.is_exposed |= is_saved && is_old_copy;

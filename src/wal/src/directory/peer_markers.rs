@@ -5,7 +5,9 @@ use std::fmt;
 use std::path::Path;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use consensusctl_core::{CommitPoint, DataId, Epoch, Index, Lsn, NodeId, Signature};
+use consensusctl_core::{
+    CommitHistory, CommitPoint, DataId, Epoch, EpochStart, Index, Lsn, NodeId, RequestId, Signature,
+};
 
 use super::PEERS;
 use super::rollback_marker::{Lineage, RollbackMarker};
@@ -48,8 +50,8 @@ pub struct PeerMarkers {
     /// An incarnation number of this node that the cluster has already seen. The node must use a higher number at its
     /// next start.
     pub floor: Option<u64>,
-    /// How far the node knew its log to be committed. It is saved here because the log itself does not record this.
-    pub committed: Option<CommitPoint>,
+    /// What the node knew to be committed. It is saved here because the log itself does not record this.
+    pub committed: CommitHistory,
     /// Whether the log must be moved aside at the next start. This is necessary if the node took part in consensus
     /// decisions while it ran on an outdated copy of its directory.
     pub set_aside: bool,
@@ -69,7 +71,11 @@ impl PeerMarkers {
     pub fn read(disk: &dyn Disk, dir: &Path) -> Result<Self, WalError> {
         let path = dir.join(PEERS);
         let Some(file) = ChecksummedFile::read(disk, &path)? else { return Ok(Self::default()) };
-        let committed = file.get("committed_epoch").ok().zip(file.get("committed_index").ok());
+        let latest = file.get("committed_epoch").ok().zip(file.get("committed_index").ok());
+        let committed = CommitHistory {
+            latest: latest.map(|(epoch, index)| CommitPoint { epoch: Epoch(epoch), index: Index(index) }),
+            epoch_starts: file.all("epoch_start").filter_map(parse_epoch_start).collect(),
+        };
         Ok(Self {
             of: file.all("peer").filter_map(parse).collect(),
             founders: file.all("founder").filter_map(|id| id.parse().ok().map(NodeId)).collect(),
@@ -77,8 +83,7 @@ impl PeerMarkers {
             runs: Lineage(file.all("run").filter_map(parse_incarnation).collect()),
             old_copy: file.get("old_copy").ok().map(DataId),
             floor: file.get("floor").ok(),
-            committed: committed
-                .map(|(epoch, index)| CommitPoint { epoch: Epoch(epoch), index: Index(index) }),
+            committed,
             set_aside: file.get::<u64>("set_aside").is_ok(),
             answered: file.get("answered_incarnation").ok().zip(file.get("answered_index").ok().map(Index)),
             lost: file.get("lost").ok().map(Index),
@@ -91,8 +96,8 @@ impl PeerMarkers {
         let own = [
             ("old_copy", self.old_copy.map(|id| id.0)),
             ("floor", self.floor),
-            ("committed_epoch", self.committed.map(|point| point.epoch.0)),
-            ("committed_index", self.committed.map(|point| point.index.0)),
+            ("committed_epoch", self.committed.latest.map(|point| point.epoch.0)),
+            ("committed_index", self.committed.latest.map(|point| point.index.0)),
             ("set_aside", self.set_aside.then_some(1)),
             ("answered_incarnation", self.answered.map(|(incarnation, _)| incarnation)),
             ("answered_index", self.answered.map(|(_, index)| index.0)),
@@ -100,9 +105,12 @@ impl PeerMarkers {
         ];
         let own = own.into_iter().filter_map(|(key, number)| Some((key, Value::Number(number?))));
         let runs = self.runs.0.iter().map(|(incarnation, found)| ("run", Value::Run(*incarnation, *found)));
+        let starts =
+            self.committed.epoch_starts.iter().map(|start| ("epoch_start", Value::EpochStart(start)));
         let reached = self.reached.map(|marker| ("reached", Value::Marker(marker)));
         let founders = self.founders.iter().map(|id| ("founder", Value::Number(id.0)));
-        let lines: Vec<_> = peers.chain(founders).chain(reached).chain(runs).chain(own).collect();
+        let lines: Vec<_> =
+            peers.chain(founders).chain(reached).chain(runs).chain(starts).chain(own).collect();
         replace_checksummed(disk, &dir.join(PEERS), owner, &lines)
     }
 }
@@ -114,6 +122,7 @@ enum Value<'a> {
     Peer(NodeId, &'a SignedMarker),
     /// An incarnation, and the last record that the incarnation has found.
     Run(u64, Lsn),
+    EpochStart(&'a EpochStart),
 }
 
 impl fmt::Display for Value<'_> {
@@ -129,6 +138,12 @@ impl fmt::Display for Value<'_> {
                 write!(f, "{id} {marker} {}", signature.as_deref().unwrap_or("-"))
             }
             Self::Run(incarnation, found) => write!(f, "{incarnation} {found}"),
+            Self::EpochStart(EpochStart { epoch, index, previous, request }) => {
+                write!(f, "{epoch} {index} {previous}")?;
+                request
+                    .iter()
+                    .try_for_each(|id| write!(f, " {} {} {}", id.origin, id.incarnation, id.counter))
+            }
         }
     }
 }
@@ -136,6 +151,17 @@ impl fmt::Display for Value<'_> {
 fn parse_incarnation(line: &str) -> Option<(u64, Lsn)> {
     let (incarnation, found) = line.split_once(' ')?;
     Some((incarnation.parse().ok()?, Lsn(found.parse().ok()?)))
+}
+
+fn parse_epoch_start(line: &str) -> Option<EpochStart> {
+    let numbers: Vec<u64> = line.split(' ').map(|word| word.parse().ok()).collect::<Option<_>>()?;
+    let (&[epoch, index, previous], rest) = numbers.split_first_chunk()?;
+    let request = rest.as_array().map(|&[origin, incarnation, counter]| RequestId {
+        origin: NodeId(origin),
+        incarnation,
+        counter,
+    });
+    Some(EpochStart { epoch: Epoch(epoch), index: Index(index), previous: Epoch(previous), request })
 }
 
 fn parse(line: &str) -> Option<(NodeId, SignedMarker)> {

@@ -1,6 +1,6 @@
 //! Data directories: creation, ownership, locks, incarnations.
 
-use consensusctl_core::Index;
+use consensusctl_core::{CommitHistory, CommitPoint, Epoch, EpochStart, Index, RequestId};
 
 use super::*;
 
@@ -255,8 +255,11 @@ fn an_older_copy_of_a_directory_is_noticed_and_gets_a_new_id() {
     let signed = |signature| SignedMarker { marker: newer, signature };
     let of =
         [(NodeId(2), signed(None)), (NodeId(3), signed(Some(consensusctl_core::Signature([7; 64]))))].into();
-    let committed =
-        Some(consensusctl_core::CommitPoint { epoch: consensusctl_core::Epoch(2), index: Index(3) });
+    let first = EpochStart { epoch: Epoch(1), index: Index(1), previous: Epoch(0), request: None };
+    let request = Some(RequestId { origin: NodeId(5), incarnation: 6, counter: 7 });
+    let second = EpochStart { epoch: Epoch(2), index: Index(3), previous: Epoch(1), request };
+    let latest = Some(CommitPoint { epoch: Epoch(2), index: Index(4) });
+    let committed = CommitHistory { latest, epoch_starts: [first, second].into() };
     let peers = PeerMarkers {
         founders: [NodeId(1), NodeId(2)].into(),
         reached: Some(newer),

@@ -2,7 +2,7 @@
 
 use consensusctl_core::{Index, Message as _, Refused};
 
-use super::{AppendEntries, AppendOutcome, Body, InstallOutcome, Message};
+use super::{AppendEntries, AppendOutcome, Body, InstallOutcome, MAX_TERM_STARTS, Message};
 use crate::options::MAX_MESSAGE_ITEMS;
 
 /// Validates the structure and size of incoming Raft messages.
@@ -50,6 +50,7 @@ impl Checker {
             Body::InstallSnapshot(piece) => {
                 require(piece.number < piece.meta.pieces, "there is no such piece")?;
                 require(piece.meta.epoch <= term, "the snapshot is from a later term")?;
+                require(piece.term_starts.len() <= MAX_TERM_STARTS, "too many starts of terms")?;
                 require(piece.meta.index > Index::ZERO, "the snapshot has index 0")?;
                 require(piece.meta.index.0 < NUMBERS_END, "the snapshot's index is too high")?;
                 require(

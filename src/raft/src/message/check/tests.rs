@@ -1,6 +1,6 @@
 //! Messages that are refused before they reach the server.
 
-use consensusctl_core::{Configuration, DataId, Digest, Epoch, NodeId, SnapshotMeta};
+use consensusctl_core::{Configuration, DataId, Digest, Epoch, EpochStart, NodeId, SnapshotMeta};
 
 use super::*;
 use crate::{AppendEntriesResponse, Entry, InstallSnapshot, Payload, RequestVote};
@@ -50,8 +50,14 @@ fn pieces_and_votes() {
         digest: Digest::default(),
         pieces: 2,
     };
-    let piece =
-        |meta, number| Body::InstallSnapshot(InstallSnapshot { meta, number, data: bytes::Bytes::new() });
+    let with_starts = |meta, number, count| {
+        let start = EpochStart { epoch: Epoch(1), index: Index(1), previous: Epoch(0), request: None };
+        let term_starts = vec![start; count];
+        Body::InstallSnapshot(InstallSnapshot { meta, number, data: bytes::Bytes::new(), term_starts })
+    };
+    let piece = |meta, number| with_starts(meta, number, MAX_TERM_STARTS);
+    let too_many = with_starts(meta(7, 5, members(0)), 0, MAX_TERM_STARTS + 1);
+    assert_eq!(verdict(too_many), Err("too many starts of terms"));
     assert_eq!(verdict(piece(meta(7, 5, members(0)), 1)), Ok(()));
     assert_eq!(verdict(piece(meta(7, 5, members(0)), 2)), Err("there is no such piece"));
     assert_eq!(verdict(piece(meta(7, 6, members(0)), 1)), Err("the snapshot is from a later term"));
