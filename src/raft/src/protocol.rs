@@ -185,7 +185,7 @@ impl DisasterRecovery for Raft {
     }
 
     fn remember(&mut self, committed: CommitHistory) {
-        self.server.history = committed;
+        self.server.remember(committed);
     }
 }
 

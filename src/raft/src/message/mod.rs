@@ -142,7 +142,7 @@ pub(crate) struct InstallSnapshot {
     /// The number of the piece, starting at 0.
     pub(crate) number: u32,
     pub(crate) data: Bytes,
-    /// In piece 0: where the latest terms start in the leader's committed log. Raft does not need them. They let the
+    /// In piece 0: where the latest terms start in the snapshot's entries. Raft does not need them. They let the
     /// receiver notice that the snapshot lacks committed entries.
     pub(crate) term_starts: Vec<EpochStart>,
 }

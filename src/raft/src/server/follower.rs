@@ -86,14 +86,10 @@ impl Server {
         if is_behind { matched.min(self.applied) } else { matched }
     }
 
-    /// Whether the entries contradict a committed entry. A committed entry is never replaced (State Machine Safety,
-    /// §5.4.3); a peer that requests a replacement is faulty.
+    /// Whether the entries, or the log that they continue, contradict a committed entry. A committed entry is never
+    /// replaced (State Machine Safety, §5.4.3); a peer that requests a replacement is faulty.
     fn contradicts_committed(&self, entries: &[Entry]) -> bool {
-        let last_kept = self.last_kept();
-        entries
-            .iter()
-            .take_while(|entry| entry.index <= last_kept)
-            .any(|entry| self.log.term_at(entry.index) != Some(entry.term))
+        self.has_diverged() || entries.iter().any(|entry| self.replaces_kept(entry.index, entry.term))
     }
 
     /// Appends those of the leader's `entries` that the log does not have yet (§5.3).

@@ -12,7 +12,7 @@
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-use consensusctl_core::{CommitPoint, EpochStart, Index, LostCommit, TraceEvent};
+use consensusctl_core::{CommitHistory, CommitPoint, EpochStart, Index, LostCommit, TraceEvent};
 
 use super::{Out, Server};
 use crate::message::{InstallSnapshot, MAX_TERM_STARTS};
@@ -59,6 +59,20 @@ impl Server {
         }
     }
 
+    /// What the history says about the starts of terms in the entries up to `last`.
+    pub(crate) fn term_starts_up_to(&self, last: Index) -> Vec<EpochStart> {
+        let starts = self.history.epoch_starts.iter().take_while(|start| start.index <= last);
+        starts
+            .map(|start| EpochStart { request: start.request.filter(|_| start.index < last), ..*start })
+            .collect()
+    }
+
+    /// Takes over the history from before a restart, but no starts of terms that the log has lost since.
+    pub(crate) fn remember(&mut self, history: CommitHistory) {
+        self.history = history;
+        self.history.epoch_starts = self.term_starts_up_to(self.log.last_index()).into();
+    }
+
     /// The last entry that no leader may replace. After a restart, the commit index lags behind the commit point.
     pub(crate) fn last_kept(&self) -> Index {
         match self.history.latest {
@@ -76,19 +90,20 @@ impl Server {
 
     /// Checks whether the leader's snapshot lacks committed entries, and records the loss if so.
     ///
-    /// If the snapshot is to be installed, this server takes over the leader's starts of terms, because it will not see
-    /// the entries.
+    /// The snapshot's entries are committed, too, so this holds for a leader of any term.
     pub(crate) fn check_snapshot_for_loss(&mut self, piece: &InstallSnapshot, out: &mut Out) {
         self.check_for_loss(piece.meta.index, piece.meta.epoch, out);
-        for start in &piece.term_starts {
-            self.check_for_loss(start.index.prev(), start.previous, out);
-            self.check_for_loss(start.index, start.epoch, out);
-            if let Some(own) = self.history.epoch_starts.iter().find(|own| own.contradicts(start)) {
-                self.note_loss(own.index <= self.last_kept(), out);
-            }
-        }
-        if piece.number == 0 && piece.meta.index > self.commit_index && !self.has_diverged() {
-            self.history.epoch_starts = piece.term_starts.as_slice().into();
+        let index = self.last_kept();
+        let kept = CommitPoint { epoch: self.log.term_at(index).unwrap_or_default(), index };
+        let contradicts = |index, term| !fits(index, term, kept) || self.replaces_kept(index, term);
+        let own_starts = self.term_starts_up_to(index);
+        let is_foreign = |start: &EpochStart| {
+            contradicts(start.index.prev(), start.previous)
+                || contradicts(start.index, start.epoch)
+                || own_starts.iter().any(|own| own.contradicts(start))
+        };
+        if contradicts(piece.meta.index, piece.meta.epoch) || piece.term_starts.iter().any(is_foreign) {
+            self.note_loss(true, out);
         }
     }
 
@@ -98,16 +113,15 @@ impl Server {
     /// entry and the one at this server's commit point.
     pub(crate) fn check_for_loss(&mut self, index: Index, term: Term, out: &mut Out) {
         let Some(point) = self.history.latest.filter(|point| point.epoch <= self.term) else { return };
-        let fits = match index.cmp(&point.index) {
-            Ordering::Less => term <= point.epoch,
-            Ordering::Equal => term == point.epoch,
-            Ordering::Greater => term >= point.epoch,
-        };
-        let last_kept = self.last_kept();
-        let replaces_kept = index <= last_kept && self.log.term_at(index).is_some_and(|own| own != term);
-        if !fits || replaces_kept {
-            self.note_loss(replaces_kept || point.index <= last_kept, out);
+        let replaces_kept = self.replaces_kept(index, term);
+        if !fits(index, term, point) || replaces_kept {
+            self.note_loss(replaces_kept || point.index <= self.last_kept(), out);
         }
+    }
+
+    /// Whether the log has a committed entry at `index`, but of another term.
+    pub(crate) fn replaces_kept(&self, index: Index, term: Term) -> bool {
+        index <= self.last_kept() && self.log.term_at(index).is_some_and(|own| own != term)
     }
 
     /// Records that the leader lacks committed entries. `is_executed` says whether this server has any of them.
@@ -128,5 +142,14 @@ impl Server {
                 lost.index
             )
         })
+    }
+}
+
+/// Whether one log can hold both the entry at `point` and an entry of `term` at `index`.
+fn fits(index: Index, term: Term, point: CommitPoint) -> bool {
+    match index.cmp(&point.index) {
+        Ordering::Less => term <= point.epoch,
+        Ordering::Equal => term == point.epoch,
+        Ordering::Greater => term >= point.epoch,
     }
 }

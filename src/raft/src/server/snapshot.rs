@@ -4,8 +4,8 @@ use bytes::Bytes;
 use consensusctl_core::text::counted;
 use consensusctl_core::transport::ResendTimer;
 use consensusctl_core::{
-    Index, Install, InstallProgress, Lsn, NodeId, PieceRequest, SnapshotMeta, SnapshotPiece, StoredAction,
-    Time, TraceEvent, probe,
+    EpochStart, Index, Install, InstallProgress, Lsn, NodeId, PieceRequest, SnapshotMeta, SnapshotPiece,
+    StoredAction, Time, TraceEvent, probe,
 };
 
 use super::leader::Leading;
@@ -32,6 +32,8 @@ const PIECE_TIMEOUT_INTERVALS: u32 = 8;
 pub(crate) struct IncomingSnapshot {
     from: NodeId,
     meta: SnapshotMeta,
+    /// Where the terms of the snapshot's entries start. Empty until piece 0 has arrived.
+    term_starts: Vec<EpochStart>,
     /// The number of snapshot pieces that have been passed to the engine.
     ///
     /// Once the engine has all pieces, it replaces the state machine's state, and this cannot be cancelled. It must
@@ -237,8 +239,8 @@ impl Leading<'_> {
             _ if piece.number < sending.next => {}
             Some(data) => {
                 let meta = sending.meta.clone();
-                let starts = &self.server.history.epoch_starts;
-                let term_starts = if piece.number == 0 { starts.to_vec() } else { Vec::new() };
+                let term_starts =
+                    if piece.number == 0 { self.server.term_starts_up_to(meta.index) } else { Vec::new() };
                 let install = InstallSnapshot { meta, number: piece.number, data, term_starts };
                 self.server.send(piece.peer, Body::InstallSnapshot(install), Lsn::ZERO, out);
             }
@@ -329,6 +331,9 @@ impl Raft {
         }
         self.follow(from, out);
         self.server.check_snapshot_for_loss(&piece, out);
+        if self.server.has_diverged() {
+            return ignore_kind(out, from, "InstallSnapshot", "it would replace committed entries");
+        }
         let server = &mut self.server;
         let index = piece.meta.index;
         if index <= server.commit_index {
@@ -341,9 +346,6 @@ impl Raft {
             server.abandon_receiving(out);
             server.commit_to(index, out);
             return server.answer_install(from, index, InstallOutcome::Done, out);
-        }
-        if server.has_diverged() {
-            return ignore_kind(out, from, "InstallSnapshot", "it would replace committed entries");
         }
         server.receive_piece(from, piece, out);
     }
@@ -390,7 +392,9 @@ impl Server {
     ///
     /// If the current leader sent the snapshot, it is told that the installation is done.
     fn continue_after(&mut self, meta: SnapshotMeta, out: &mut Out) {
-        let from = self.snapshots.receiving.take().map(|receiving| receiving.from);
+        let receiving = self.snapshots.receiving.take();
+        let from = receiving.as_ref().map(|receiving| receiving.from);
+        self.history.epoch_starts = receiving.map_or_default(|receiving| receiving.term_starts.into());
         let index = meta.index;
         if self.log_continues(&meta) {
             self.log.compact_to(index);
@@ -422,15 +426,19 @@ impl Server {
         if !self.snapshots.receiving.as_ref().is_some_and(same) {
             out.trace
                 .push(TraceEvent::Noted { what: "started receiving a snapshot", index: piece.meta.index });
+            let meta = piece.meta.clone();
             self.snapshots.receiving =
-                Some(IncomingSnapshot { from, meta: piece.meta.clone(), handed: 0, deadline });
+                Some(IncomingSnapshot { from, meta, term_starts: Vec::new(), handed: 0, deadline });
         }
         let Some(receiving) = &mut self.snapshots.receiving else { return };
         if piece.number == receiving.handed {
             receiving.handed += 1;
             probe!(Trigger, "a follower gets the last piece of a snapshot", if receiving.is_complete());
             receiving.deadline = deadline;
-            let InstallSnapshot { meta, number, data, .. } = piece;
+            let InstallSnapshot { meta, number, data, term_starts } = piece;
+            if number == 0 {
+                receiving.term_starts = term_starts;
+            }
             let piece = SnapshotPiece { peer: from, meta, number, data: Some(data) };
             out.install.push(Install { piece, repair: false });
         } else if !receiving.is_complete() {

@@ -2,12 +2,12 @@
 
 use consensusctl_core::{
     CommitHistory, CommitPoint, Configuration, Digest, DisasterRecovery as _, Epoch, EpochStart, Index,
-    LostCommit, NodeId, RequestId, SnapshotMeta,
+    Input, LostCommit, NodeId, RequestId, SnapshotMeta,
 };
 
 use super::cluster::Cluster;
 use crate::message::{AppendEntries, InstallSnapshot, MAX_TERM_STARTS};
-use crate::{Body, Entry, Payload};
+use crate::{Body, Entry, Options, Payload};
 
 /// Makes server `id` forget a committed entry, by rolling back its disk.
 ///
@@ -123,9 +123,16 @@ fn a_loss_is_reported_exactly_if_no_log_can_hold_both_entries() {
     }
 }
 
+/// Asks for a snapshot after every entry, and keeps no entries below it.
+fn without_log(options: &mut Options) {
+    options.snapshot_log_bytes = 1;
+    options.keep_log_bytes = 0;
+    options.catch_up_log_bytes = 0;
+}
+
 /// A cluster whose committed entries have the terms 1, 1, 2 and 2, and the requests in entries 2 and 4.
 fn two_terms() -> (Cluster, [RequestId; 2]) {
-    let mut cluster = Cluster::led(3);
+    let mut cluster = Cluster::led_with(3, without_log);
     let first = cluster.propose(1, "first");
     cluster.settle();
     cluster.crash(1);
@@ -139,17 +146,11 @@ fn two_terms() -> (Cluster, [RequestId; 2]) {
 
 /// Whether server 2 refuses a snapshot with these starts of terms. Asserts that it then reports a loss, and only then.
 fn refuses_snapshot(cluster: &mut Cluster, term_starts: &[EpochStart]) -> bool {
-    let before = cluster.raft(2).commit_history().epoch_starts;
+    let before = cluster.raft(2).commit_history();
     cluster.inject(3, 2, 3, first_piece(3, term_starts));
     let is_refused = cluster.raft(2).server.snapshots.receiving.is_none();
-    assert_eq!(
-        cluster.node(2).status().lost,
-        is_refused.then_some(LostCommit { index: 4, is_executed: true })
-    );
-    assert_eq!(
-        *cluster.raft(2).commit_history().epoch_starts,
-        *if is_refused { &before } else { term_starts }
-    );
+    assert_eq!(cluster.node(2).status().lost.map(|lost| lost.is_executed), is_refused.then_some(true));
+    assert_eq!(cluster.raft(2).commit_history(), before, "nothing is taken over before the installation");
     is_refused
 }
 
@@ -164,6 +165,14 @@ fn a_snapshot_is_refused_exactly_if_its_log_has_other_terms_than_the_committed_e
                 changes.map(|index| start(term_at(index), index, term_at(index - 1))).collect();
             let is_lost = (1..=4).map(term_at).ne([1, 1, 2, 2]);
             assert_eq!(refuses_snapshot(&mut two_terms().0, &starts), is_lost, "{starts:?}");
+
+            // As after a snapshot from another server, only the snapshot shows how far the log is committed.
+            let (mut cluster, _) = two_terms();
+            while cluster.finish_checkpoint(2) < Index(4) {}
+            cluster.restart(2);
+            cluster.handle(2, Input::Timeout);
+            assert_eq!((cluster.raft(2).first_index(), cluster.commit(2)), (Index(5), 4));
+            assert_eq!(refuses_snapshot(&mut cluster, &starts), term_at(4) != 2, "{starts:?}");
         }
     }
 }
@@ -179,11 +188,7 @@ fn a_snapshot_is_refused_if_a_term_was_used_again_for_other_requests() {
 
 #[test]
 fn a_server_knows_the_starts_of_terms_that_only_a_snapshot_has_brought() {
-    let mut cluster = Cluster::led_with(3, |options| {
-        options.snapshot_log_bytes = 1;
-        options.keep_log_bytes = 0;
-        options.catch_up_log_bytes = 0;
-    });
+    let mut cluster = Cluster::led_with(3, without_log);
     cluster.isolate(3);
     let first = Some(cluster.propose(1, "first"));
     cluster.settle();
@@ -213,4 +218,34 @@ fn only_the_latest_starts_of_terms_are_kept() {
     }
     let expected: Vec<_> = (2..).take(MAX_TERM_STARTS).map(|term| start(term, term, term - 1)).collect();
     assert_eq!(*cluster.raft(1).commit_history().epoch_starts, expected);
+}
+
+#[test]
+fn a_server_that_has_lost_its_log_forgets_the_starts_of_its_terms() {
+    let (mut cluster, _) = two_terms();
+    let history = cluster.raft(2).commit_history();
+    cluster.join(2);
+    cluster.raft_mut(2).remember(history);
+    assert_eq!(*cluster.raft(2).commit_history().epoch_starts, []);
+}
+
+#[test]
+fn no_entry_is_executed_on_a_snapshot_that_the_leader_contradicts() {
+    let (mut cluster, _) = two_terms();
+    while cluster.finish_checkpoint(2) < Index(4) {}
+    restart_remembering(&mut cluster, 2);
+    cluster.handle(2, Input::Timeout);
+    assert_eq!(cluster.raft(2).first_index(), Index(5));
+    let entries =
+        [4, 5].map(|index| Entry { index: Index(index), term: Epoch(9), payload: Payload::Noop }).into();
+    let append = AppendEntries {
+        prev_index: Index(3),
+        prev_term: Epoch(2),
+        commit: Index(5),
+        round: 0,
+        reply: true,
+        entries,
+    };
+    cluster.inject(3, 2, 9, Body::AppendEntries(append));
+    assert_eq!((cluster.raft(2).last_index(), cluster.commit(2)), (Index(4), 4));
 }
