@@ -89,7 +89,7 @@ pub(crate) struct Server {
     /// The commit index that a restart would find on disk.
     pub(crate) recorded_commit: Index,
     pub(crate) applied: Index,
-    /// What this server knows to be committed, possibly from before a restart. Used to detect a leader that lacks
+    /// What this server knows to be committed, possibly from before a restart. It exposes a leader that lacks
     /// committed entries.
     pub(crate) history: CommitHistory,
     pub(crate) lost: Option<LostCommit>,
