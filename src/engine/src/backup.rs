@@ -13,7 +13,7 @@ use consensusctl_core::{
     BootstrapMember, Configuration, DataId, Decode, DecodeError, Digest, DisasterRecovery, Encode,
     FaultModel, Index, Lsn, Reader, Sha256, SnapshotMeta, State, StateMachine, WallTime,
 };
-use consensusctl_wal::{DataDir, Disk, Identity, WalError, WalOptions};
+use consensusctl_wal::{DataDir, Disk, Identity, REVOCATIONS, WalError, WalOptions, replace_file};
 
 use crate::{Attestation, KeptState};
 
@@ -25,6 +25,8 @@ const FORMAT_VERSION: u32 = 2;
 const FORMAT_OF_0_2: u32 = 1;
 /// The flag next to the header's format version that encodes [`BackupOrigin::may_be_behind`].
 const MAY_BE_BEHIND: u32 = 1 << 16;
+/// The flag that says that [`BackupOrigin::revocations`] follow the header.
+const HAS_REVOCATIONS: u32 = 1 << 17;
 
 /// The alignment of a backup, in bytes: the length of everything before the checksum is a multiple of this size. etcd's
 /// clients check the alignment.
@@ -69,7 +71,7 @@ impl<M> Backup<M> {
 }
 
 /// Where a backup comes from.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BackupOrigin {
     /// The id of the cluster that the backup was taken from.
     pub cluster_id: u64,
@@ -80,6 +82,8 @@ pub struct BackupOrigin {
     pub protocol: String,
     /// Whether the state was saved without a quorum, so that it may lack acknowledged writes.
     pub may_be_behind: bool,
+    /// The certificates that the cluster has revoked, as in the file [`REVOCATIONS`]. The new cluster may have the same CA.
+    pub revocations: Bytes,
 }
 
 /// Why a file cannot be used as a backup.
@@ -122,12 +126,19 @@ pub fn backup_parts<'a>(
     snapshot: &'a dyn Snapshot,
 ) -> impl Iterator<Item = Bytes> + use<'a> {
     let mut header = BytesMut::from(&MAGIC[..]);
-    header.put_u32_le(if origin.may_be_behind { FORMAT_VERSION | MAY_BE_BEHIND } else { FORMAT_VERSION });
+    let has_revocations = !origin.revocations.is_empty();
+    let flag = |is_set, flag| if is_set { flag } else { 0 };
+    header.put_u32_le(
+        FORMAT_VERSION | flag(origin.may_be_behind, MAY_BE_BEHIND) | flag(has_revocations, HAS_REVOCATIONS),
+    );
     header.put_u64_le(origin.cluster_id);
     header.put_u64_le(snapshot.index().0);
     header.put_slice(&snapshot.digest().0);
     header.put_u32_le(snapshot.pieces());
     header.put_slice(&with_length(origin.protocol.as_bytes()));
+    if has_revocations {
+        header.put_slice(&with_length(&origin.revocations));
+    }
     let pieces = (0..snapshot.pieces()).filter_map(|number| snapshot.piece(number));
     let parts = iter::once(header.freeze()).chain(pieces.map(|piece| with_length(&piece)));
     let mut bytes = 0;
@@ -201,7 +212,7 @@ impl<M: StateMachine> Backup<M> {
             return Err(BackupError::NotABackup);
         }
         let found = head.u32().map_err(damaged)?;
-        let format = found & !MAY_BE_BEHIND;
+        let format = found & !(MAY_BE_BEHIND | HAS_REVOCATIONS);
         let convert = convert.filter(|_| format == FORMAT_OF_0_2);
         if format != FORMAT_VERSION && convert.is_none() {
             return Err(BackupError::OtherFormat { found: format });
@@ -214,7 +225,10 @@ impl<M: StateMachine> Backup<M> {
         let Some(fault_model) = fault_model(&protocol) else {
             return Err(BackupError::UnknownProtocol(protocol));
         };
-        let origin = BackupOrigin { cluster_id, protocol, may_be_behind: found & MAY_BE_BEHIND != 0 };
+        let revocations =
+            if found & HAS_REVOCATIONS == 0 { Bytes::new() } else { input.take_with_length()? };
+        let origin =
+            BackupOrigin { cluster_id, protocol, may_be_behind: found & MAY_BE_BEHIND != 0, revocations };
         let empty = State::new(empty, &Configuration::default(), fault_model);
         if let Some(convert) = convert {
             let pieces = (0..pieces).map(|_| input.take_with_length()).collect::<Result<_, _>>()?;
@@ -244,7 +258,11 @@ impl<M: StateMachine> Backup<M> {
     ) -> Result<SnapshotMeta, WalError> {
         let BootstrapMember { id, cluster_id, .. } = *member;
         let owner = Identity { cluster_id, node: id, protocol: P::NAME.to_owned() };
+        let revocations = dir.join(REVOCATIONS);
         let dir = DataDir::open(disk, dir, owner, options, Some(DataId::BOOTSTRAP), WallTime::default())?;
+        if !self.origin.revocations.is_empty() {
+            replace_file(dir.disk(), &revocations, &self.origin.revocations)?;
+        }
         let snapshot = self.state.snapshot();
         let configuration = Arc::new(bootstrap.clone());
         let meta = KeptState { epoch: P::FIRST_EPOCH, configuration, snapshot: Arc::clone(&snapshot) }.meta();
@@ -325,13 +343,18 @@ mod tests {
         (protocol == "known").then_some(FaultModel::Crash)
     }
 
+    fn origin(protocol: &str) -> BackupOrigin {
+        let revocations = vec![9; 32].into();
+        BackupOrigin { cluster_id: 7, protocol: protocol.to_owned(), may_be_behind: false, revocations }
+    }
+
     fn backup(protocol: &str) -> (Digest, Vec<u8>) {
         let mut store = State::<Store>::default();
         for key in 0..50_u32 {
             let put = PutRequest { key: key.to_string().into(), ..PutRequest::default() };
             store.execute(&Op::Put(put)).unwrap();
         }
-        let origin = BackupOrigin { cluster_id: 7, protocol: protocol.to_owned(), may_be_behind: false };
+        let origin = origin(protocol);
         let snapshot = store.snapshot();
         let mut bytes = Vec::new();
         write_backup(&origin, &*snapshot, &mut bytes).unwrap();
@@ -343,10 +366,7 @@ mod tests {
     fn a_backup_has_the_state_and_starts_a_cluster_with_all_its_members() {
         let (digest, bytes) = backup("known");
         let mut backup = Backup::read(&bytes[..], Store::new(), model).unwrap();
-        assert_eq!(
-            backup.origin,
-            BackupOrigin { cluster_id: 7, protocol: "known".to_owned(), may_be_behind: false }
-        );
+        assert_eq!(backup.origin, origin("known"));
         assert_eq!(backup.state.digest(), digest);
         let member = BootstrapMember { id: NodeId(1), cluster_id: 8, keys: Keys::default() };
         let owner = Identity { cluster_id: 8, node: NodeId(1), protocol: Raft::NAME.to_owned() };
@@ -392,7 +412,7 @@ mod tests {
     #[test]
     fn only_a_backup_without_a_quorum_comes_with_a_warning() {
         for may_be_behind in [false, true] {
-            let origin = BackupOrigin { cluster_id: 7, protocol: "known".to_owned(), may_be_behind };
+            let origin = BackupOrigin { may_be_behind, ..origin("known") };
             let mut bytes = Vec::new();
             write_backup(&origin, &*State::<Store>::default().snapshot(), &mut bytes).unwrap();
             let warnings = Backup::read(&bytes[..], Store::new(), model).unwrap().warnings();

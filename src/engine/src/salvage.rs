@@ -213,6 +213,7 @@ fn finish<M: StateMachine>(
             cluster_id: owner.cluster_id,
             protocol: owner.protocol,
             may_be_behind: incomplete.is_some(),
+            revocations: Bytes::new(),
         },
         digest: state.digest(),
         last: (epoch, state.applied),

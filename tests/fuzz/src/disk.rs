@@ -205,7 +205,7 @@ pub(crate) fn backup(input: &[u8]) -> bool {
 
 pub(crate) fn backup_seeds() -> Vec<Vec<u8>> {
     let seed = |mut state: State<Store>| {
-        let origin = BackupOrigin { cluster_id: 1, protocol: "raft".to_owned(), may_be_behind: false };
+        let origin = BackupOrigin { cluster_id: 1, protocol: "raft".to_owned(), ..BackupOrigin::default() };
         let mut file = Vec::new();
         write_backup(&origin, &*state.snapshot(), &mut file).unwrap();
         file
@@ -232,7 +232,7 @@ pub(crate) fn etcd_snapshot(input: &[u8]) -> bool {
 
 pub(crate) fn etcd_snapshot_seeds() -> Vec<Vec<u8>> {
     let seed = |state: State<Store>| {
-        let origin = BackupOrigin { cluster_id: 1, protocol: "raft".to_owned(), may_be_behind: false };
+        let origin = BackupOrigin { cluster_id: 1, protocol: "raft".to_owned(), ..BackupOrigin::default() };
         let mut file = Vec::new();
         SnapshotFile::new(&state, &origin).write(&mut file).unwrap();
         let trim =

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Subcommand;
-use consensusctl_client::{Download, Options};
+use consensusctl_client::{Client, Download, Options};
 use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{
     Connector, FirstStarts, RevisionBump, check_attestation, collect_attestation, node_list, read_backup,
@@ -16,11 +16,12 @@ use consensusctl_core::NodeId;
 use consensusctl_core::text::counted;
 use consensusctl_engine::{Attestation, Backup, BackupOrigin, write_attestation};
 use consensusctl_kv::{RangeRequest, Store};
+use consensusctl_net::tls::Revocations;
 use indicatif::ProgressBar;
 use serde_json::json;
 use tempfile::NamedTempFile;
 
-use super::launch::{NewClusterArgs, write_new, write_temporary};
+use super::launch::{NewClusterArgs, write_new, write_state, write_temporary};
 use super::node::NodeFiles;
 use super::provenance::ProvenanceArgs;
 use crate::kv::connect::ConnectArgs;
@@ -274,7 +275,10 @@ async fn download(
             Ok(backup) if connector.cluster_id().is_some_and(|id| id != backup.origin.cluster_id) => {
                 failure = CliError::failed("the backup names another cluster").into();
             }
-            Ok(backup) => {
+            Ok(mut backup) => {
+                if backup.attestation.is_some() {
+                    add_agreed_revocations(&client, &mut backup, part).await?;
+                }
                 client.close().await;
                 return Ok(Ok(backup));
             }
@@ -282,6 +286,29 @@ async fn download(
         }
     }
     Ok(Err(failure))
+}
+
+/// Gives a signed `backup` in the file `part` the revocations on which the replicas agree. No signature covers them, so the
+/// word of the replica that has sent the file does not count.
+async fn add_agreed_revocations(
+    client: &Client,
+    backup: &mut Backup<Store>,
+    part: &NamedTempFile,
+) -> Result<(), KvFailure> {
+    let agreed = client.maintenance().await?.revocations(&Revocations::default()).await;
+    let agreed =
+        agreed.ok_or_else(|| CliError::unreachable("too few nodes report the revoked certificates"))?;
+    let revocations = agreed.report().entries;
+    if backup.origin.revocations == revocations {
+        return Ok(());
+    }
+    backup.origin.revocations = revocations;
+    truncate(part)?;
+    write_state(&backup.origin, backup.state.clone(), part)
+        .and_then(|()| {
+            backup.attestation.iter().try_for_each(|signed| write_attestation(signed, &mut part.as_file()))
+        })
+        .map_err(|error| CliError::cannot("write", part.path(), error).into())
 }
 
 /// Downloads a backup into the temporary file `part`, then reads the file back and verifies it.

@@ -132,7 +132,11 @@ pub(crate) fn write_new(origin: &BackupOrigin, state: State<Store>, file: NewFil
     file.finish()
 }
 
-fn write_state(origin: &BackupOrigin, mut state: State<Store>, file: &NamedTempFile) -> io::Result<()> {
+pub(super) fn write_state(
+    origin: &BackupOrigin,
+    mut state: State<Store>,
+    file: &NamedTempFile,
+) -> io::Result<()> {
     let mut output = BufWriter::new(file.as_file());
     write_backup(origin, &*state.snapshot(), &mut output)?;
     output.flush()

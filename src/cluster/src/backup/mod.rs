@@ -15,10 +15,12 @@ use bump::RevisionBump;
 use consensusctl_core::{BootstrapMember, Keys, NodeId, TrustedCheckpoint, TrustedCluster};
 use consensusctl_engine::{Backup, Salvage, SalvageReport, Survivor};
 use consensusctl_kv::{Store, StoredPassword, version_0_2};
+use consensusctl_net::tls::Revocations;
 use consensusctl_node::wall_time;
 use consensusctl_server::{etcd_snapshot, registry};
 use consensusctl_wal::{
-    RealDisk, WalOptions, holds_data, is_partly_restored, list_data_dir, older_owner, restore_into,
+    REVOCATIONS, RealDisk, WalOptions, holds_data, is_partly_restored, list_data_dir, older_owner,
+    restore_into,
 };
 use first_starts::{FirstStarts, Revisions};
 
@@ -188,12 +190,18 @@ pub fn salvage(
     };
     let survivors: Vec<_> = dirs.iter().map(survivor).collect();
     let is_older = dirs.values().any(|dir| older_owner(&RealDisk, dir).is_some());
-    match config.entry().earlier_version {
+    let mut found = match config.entry().earlier_version {
         Some(version) if is_older => {
             (version.salvage)(&survivors, &latest_members(config), report, &config.bootstrap())
         }
         _ => (config.entry().salvage)(&survivors, &trusted_cluster(config), report),
+    }?;
+    let mut revocations = Revocations::default();
+    for entries in dirs.values().filter_map(|dir| std::fs::read(dir.join(REVOCATIONS)).ok()) {
+        revocations.merge(&Revocations::from_entries(&entries));
     }
+    found.origin.revocations = revocations.report().entries;
+    Some(found)
 }
 
 /// Trusts the members that the operator's file lists, without a proof that leads to them from the bootstrap members.

@@ -57,7 +57,12 @@ pub fn read(mut file: impl Read + Seek, protocol: &str) -> io::Result<Backup<Sto
 
     let mut state = State::from(store);
     Ok(Backup {
-        origin: BackupOrigin { cluster_id, protocol: protocol.to_owned(), may_be_behind },
+        origin: BackupOrigin {
+            cluster_id,
+            protocol: protocol.to_owned(),
+            may_be_behind,
+            ..BackupOrigin::default()
+        },
         digest: state.digest(),
         state,
         attestation: None,

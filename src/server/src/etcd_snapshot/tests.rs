@@ -41,7 +41,12 @@ fn store(keys: usize) -> Store {
 }
 
 fn file_of(store: &Store) -> Vec<u8> {
-    let origin = BackupOrigin { cluster_id: 7, protocol: "raft".to_owned(), may_be_behind: true };
+    let origin = BackupOrigin {
+        cluster_id: 7,
+        protocol: "raft".to_owned(),
+        may_be_behind: true,
+        ..BackupOrigin::default()
+    };
     let file = SnapshotFile::new(store, &origin);
     let mut bytes = Vec::new();
     file.write(&mut bytes).unwrap();

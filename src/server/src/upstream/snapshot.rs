@@ -62,6 +62,12 @@ pub(super) async fn send(
         cluster_id: node.cluster_id(),
         protocol: node.protocol().to_owned(),
         may_be_behind: wanted.is_none() && node.is_quarantined(),
+        // No digest covers them, so a caller that asks for an agreed state could not trust them.
+        revocations: if wanted.is_none() {
+            node.credentials().revocation_report().entries
+        } else {
+            Bytes::new()
+        },
     };
     if node.etcd_mode().is_some() && frozen.is_none() {
         return Ok(respond(permit, move |sink| send_as_etcd(&store, &origin, sink)));
@@ -168,7 +174,10 @@ fn fetch(
     };
     match Backup::read(BufReader::new(&file), Store::new(), fault_model) {
         Ok(Backup { digest, origin, attestation: None, .. })
-            if digest == expected && origin.cluster_id == cluster_id && !origin.may_be_behind =>
+            if digest == expected
+                && origin.cluster_id == cluster_id
+                && !origin.may_be_behind
+                && origin.revocations.is_empty() =>
         {
             Ok(file)
         }

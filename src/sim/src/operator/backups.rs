@@ -63,8 +63,12 @@ impl<P: Simulated, W: Workload> World<P, W> {
             return Ok(());
         };
         let snapshot = state.snapshot();
-        let origin =
-            BackupOrigin { cluster_id: CLUSTER_ID + 1, protocol: P::NAME.to_owned(), may_be_behind: false };
+        let origin = BackupOrigin {
+            cluster_id: CLUSTER_ID + 1,
+            protocol: P::NAME.to_owned(),
+            may_be_behind: false,
+            ..BackupOrigin::default()
+        };
         let mut backup =
             Backup { origin, digest: snapshot.digest(), state, attestation: None, notes: Vec::new() };
         let slot = Committed::new(snapshot.index(), P::FIRST_EPOCH, Vec::new());
@@ -120,6 +124,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             cluster_id: CLUSTER_ID,
             protocol: P::NAME.to_owned(),
             may_be_behind: rng.chance(500),
+            ..BackupOrigin::default()
         };
         let mut file = Vec::new();
         engine::write_backup(&origin, &*snapshot, &mut file).map_err(|error| fails(&error))?;

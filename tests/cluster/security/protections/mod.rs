@@ -29,6 +29,16 @@ fn a_revocation_belongs_to_the_cluster_on_pbft() {
 }
 
 #[test]
+fn a_restored_cluster_keeps_its_revocations_on_raft() {
+    follow("raft", include_str!("restored_revocation.txt"));
+}
+
+#[test]
+fn a_restored_cluster_keeps_its_revocations_on_pbft() {
+    follow("pbft", include_str!("restored_revocation.txt"));
+}
+
+#[test]
 fn the_certificate_of_a_removed_replica_admits_no_client_with_a_key() {
     follow("pbft", include_str!("removed_replica.txt"));
 }

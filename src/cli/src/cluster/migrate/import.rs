@@ -109,7 +109,7 @@ async fn import_running(
     users.apply(&mut store)?;
     etcd.check_unchanged("etcd", &contents).await?;
     let protocol = registry::default_protocol().name;
-    let origin = BackupOrigin { cluster_id: 0, protocol: protocol.to_owned(), may_be_behind: false };
+    let origin = BackupOrigin { protocol: protocol.to_owned(), ..BackupOrigin::default() };
     if let Some((file, out)) = out {
         write_new(&origin, store.into(), file)?;
         spinner.finish_and_clear();
