@@ -52,7 +52,8 @@ pub struct NodeOptions {
     /// Where to listen, as `host:port`. The default is the member's address.
     pub listen: Option<String>,
     /// A file on another volume in which the node records its durable position. With this file, the node notices by
-    /// itself if its directory is replaced by an older copy. Without, it depends on its peers to notice.
+    /// itself if its directory is replaced by an older copy. The default is a file below `$XDG_STATE_HOME/consensusctl`
+    /// or `~/.local/state/consensusctl`. Only that default lets all members return to older copies together.
     pub rollback_marker: Option<PathBuf>,
     /// How long a call waits for a quorum. The default is five seconds. A [`Client`](crate::Client) gives up after twenty
     /// seconds, so with fifteen or more, one node without a quorum can use up a client's whole call.
@@ -409,7 +410,13 @@ impl Starter {
             data_dir: self.dir.join(DATA),
             create: is_new.then_some(data_id),
             launch: node::Launch::Configured,
-            marker: self.options.rollback_marker.clone(),
+            marker: self
+                .options
+                .rollback_marker
+                .clone()
+                .or_else(|| node::default_marker(&node::default_state_dir().ok()?, cluster.id, *id)),
+            // Without backups, copying all directories back is the only way to restore a cluster.
+            allows_joint_rollback: self.options.rollback_marker.is_none(),
             laboratory: false,
             record_events: false,
             request_timeout: self.options.request_timeout,

@@ -1,10 +1,11 @@
-//! Copies of invitations do not found a cluster a second time. `tests/cluster/rules/founding` has the other ways to start.
+//! Copies of invitations or directories begin no second history. `tests/cluster/rules/founding` has the other ways to start.
 
 #![expect(clippy::unwrap_used, reason = "tests panic on anything unexpected")]
 
 use std::fs;
 use std::net::TcpListener;
 use std::path::Path;
+use std::process::Command;
 
 use consensusctl_embed::{Cluster, Node, NodeOptions, Protocol, StateMachine};
 use serde::{Deserialize, Serialize};
@@ -38,21 +39,78 @@ async fn set_up(cluster: &Cluster, hosts: &Path, id: u64) -> Node<Flag> {
     Node::join(invitation, dir, NodeOptions::default()).await.unwrap()
 }
 
-async fn rebuilt_hosts_found_nothing(protocol: Protocol, size: u64) {
+/// Creates a cluster with the members' directories in `hosts`, and starts all members.
+async fn found(protocol: Protocol, size: u64, hosts: &Path) -> (Cluster, Vec<Node<Flag>>) {
     // A host of its own keeps other tests from the ports while a node is down. Only Linux has such hosts.
     let [a, b] = [(); 2].map(|()| rand::random_range(1..=254));
     let host = if cfg!(target_os = "linux") { format!("127.79.{a}.{b}") } else { "127.0.0.1".to_owned() };
     let ports: Vec<_> = (0..size).map(|_| TcpListener::bind((&*host, 0)).unwrap()).collect();
     let addresses: Vec<_> = ports.into_iter().map(|port| port.local_addr().unwrap().to_string()).collect();
-    let hosts = tempfile::tempdir().unwrap();
-    let cluster = Cluster::create::<Flag>(hosts.path().join("operator"), protocol, &addresses).unwrap();
+    let cluster = Cluster::create::<Flag>(hosts.join("operator"), protocol, &addresses).unwrap();
     let mut nodes = Vec::new();
     for id in 1..=size {
-        nodes.push(set_up(&cluster, hosts.path(), id).await);
+        nodes.push(set_up(&cluster, hosts, id).await);
     }
     for node in &nodes {
         node.ready().await.unwrap();
     }
+    (cluster, nodes)
+}
+
+async fn open(hosts: &Path, ids: impl IntoIterator<Item = u64>) -> Vec<Node<Flag>> {
+    let mut nodes = Vec::new();
+    for id in ids {
+        nodes.push(Node::open(hosts.join(id.to_string()), NodeOptions::default()).await.unwrap());
+    }
+    nodes
+}
+
+async fn stop(nodes: Vec<Node<Flag>>) {
+    for node in nodes {
+        node.stop().await;
+    }
+}
+
+/// Replaces the directories of these members in `to` with copies of those in `from`.
+fn copy(from: &Path, to: &Path, ids: impl IntoIterator<Item = u64>) {
+    for id in ids.into_iter().map(|id| id.to_string()) {
+        if to.join(&id).exists() {
+            fs::remove_dir_all(to.join(&id)).unwrap();
+        }
+        assert!(
+            Command::new("cp").arg("-a").args([from.join(id), to.to_owned()]).status().unwrap().success()
+        );
+    }
+}
+
+/// The state, as soon as `node` can read it.
+async fn read(node: &Node<Flag>) -> bool {
+    node.ready().await.unwrap();
+    node.query(&()).await.unwrap()
+}
+
+async fn only_all_members_can_go_back(protocol: Protocol, size: u64) {
+    let [hosts, copies] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let (_cluster, nodes) = found(protocol, size, hosts.path()).await;
+    stop(nodes).await;
+    copy(hosts.path(), copies.path(), 1..=size);
+    let nodes = open(hosts.path(), 1..size).await;
+    while nodes[0].execute(&()).await.is_err() {}
+    stop(nodes).await;
+
+    // The first member keeps the write, and the last has never seen it.
+    copy(copies.path(), hosts.path(), 2..size);
+    let nodes = open(hosts.path(), 2..=size).await;
+    assert!(nodes.last().unwrap().query(&()).await.is_err(), "they serve a second history");
+    stop(nodes).await;
+
+    copy(copies.path(), hosts.path(), 1..=size);
+    assert!(!read(&open(hosts.path(), 1..=size).await[0]).await);
+}
+
+async fn rebuilt_hosts_found_nothing(protocol: Protocol, size: u64) {
+    let hosts = tempfile::tempdir().unwrap();
+    let (cluster, mut nodes) = found(protocol, size, hosts.path()).await;
     while nodes[0].execute(&()).await.is_err() {}
     for node in nodes.drain(..) {
         node.stop().await;
@@ -76,4 +134,14 @@ async fn rebuilt_hosts_found_no_second_raft_cluster() {
 #[tokio::test(flavor = "multi_thread")]
 async fn rebuilt_hosts_found_no_second_pbft_cluster() {
     rebuilt_hosts_found_nothing(Protocol::Pbft, 4).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn older_copies_of_some_raft_members_lose_no_command() {
+    only_all_members_can_go_back(Protocol::Raft, 3).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn older_copies_of_some_pbft_members_lose_no_command() {
+    only_all_members_can_go_back(Protocol::Pbft, 4).await;
 }

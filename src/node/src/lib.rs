@@ -77,6 +77,7 @@ mod messages;
 mod reply;
 mod runtime;
 mod shell;
+mod state_dir;
 mod tasks;
 mod work_share;
 
@@ -95,6 +96,7 @@ pub use runtime::counters::{Timings, free_bytes};
 pub use runtime::quarantine::storage_fault;
 pub use runtime::{CLIENT_THREADS, worker_threads};
 pub use shell::{Node, StartError};
+pub use state_dir::{default_marker, default_state_dir};
 pub use tasks::membership::MembershipRequestError;
 
 #[cfg(test)]

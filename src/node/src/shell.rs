@@ -415,6 +415,7 @@ fn host_setup(
         disk: faults.wrap(Arc::new(disk.clone())),
         marker_disk: Arc::new(disk.clone()),
         own_marker,
+        allows_joint_rollback: config.allows_joint_rollback,
         new_data_id: new_data_id(),
         listed: config.members.iter().map(|member| member.id).collect(),
         launch: config.launch,

@@ -24,6 +24,11 @@ fn a_static_cluster_survives_a_lost_disk() {
 }
 
 #[test]
+fn one_older_copy_loses_no_write_and_all_members_can_go_back_together() {
+    follow("raft", include_str!("older_copies.txt"));
+}
+
+#[test]
 fn limits_make_callers_wait_or_tell_them_why() {
     follow("raft", include_str!("limits.txt"));
 }

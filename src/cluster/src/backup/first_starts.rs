@@ -10,7 +10,6 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use consensusctl_core::{NodeId, SuggestedCommand};
-use nix::unistd::{AccessFlags, access};
 use serde::{Deserialize, Serialize};
 
 use crate::config::ClusterConfig;
@@ -82,17 +81,6 @@ impl FirstStarts {
     pub fn new<'a>(state: Option<&'a StateDir>, files: impl IntoIterator<Item = &'a Path>) -> Self {
         let places = files.into_iter().filter_map(Path::parent).chain(state.map(StateDir::path));
         Self { folders: places.map(|place| place.join(RECORDS_FOLDER)).collect() }
-    }
-
-    /// The rollback marker of a node that is given none: a file beside the node's record in the `state` directory.
-    ///
-    /// The file's name has the cluster's id, so the marker never blocks a cluster that starts over. Returns `None` if there
-    /// is no marker yet, and the state directory cannot be written, as in many containers.
-    pub fn default_marker(state: &StateDir, config: &ClusterConfig, node: NodeId) -> Option<PathBuf> {
-        let folder = state.path().join(RECORDS_FOLDER);
-        let marker = folder.join(FirstStart::new(config, node, None).name()).with_extension("marker");
-        let is_writable = create_private(&folder).is_ok() && access(&folder, AccessFlags::W_OK).is_ok();
-        (is_writable || marker.exists()).then_some(marker)
     }
 
     /// Checks that `node` may start with empty data as a member of a new cluster.

@@ -101,6 +101,9 @@ impl EtcdFlags {
             id: identity.id,
             data_dir: dir.node(),
             create: create.map(|id| id.0),
+            marker: state.and_then(|state| {
+                consensusctl_node::default_marker(state.path(), identity.cluster_id, identity.id)
+            }),
             ..NodeStart::default()
         };
         Ok(EtcdNode { config, start, lock: dir.lock })

@@ -1,9 +1,10 @@
 //! The directories and files of clusters.
 
 use std::path::{Path, PathBuf};
-use std::{env, fs, io};
+use std::{fs, io};
 
 use consensusctl_core::NodeId;
+use consensusctl_node::default_state_dir;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
@@ -25,7 +26,10 @@ impl StateDir {
     pub fn new(chosen: Option<PathBuf>) -> Result<Self> {
         let path = match chosen {
             Some(path) => path,
-            None => default_state_dir()?,
+            None => default_state_dir().map_err(|why| {
+                Error::usage(format!("no state directory: {why}"))
+                    .hint("name one with --state-dir DIR or CONSENSUSCTL_STATE_DIR")
+            })?,
         };
         let path = std::path::absolute(&path)
             .map_err(|error| Error::io(format!("invalid state directory {}", path.display()), &error))?;
@@ -76,25 +80,6 @@ impl StateDir {
             .collect();
         names.sort();
         Ok(names.into_iter().map(|name| ClusterDir { path: self.0.join(&name), name }).collect())
-    }
-}
-
-fn default_state_dir() -> Result<PathBuf> {
-    match (absolute("XDG_STATE_HOME"), absolute("HOME")) {
-        (Ok(base), _) => Ok(base.join("consensusctl")),
-        (_, Ok(home)) => Ok(home.join(".local/state/consensusctl")),
-        (Err(state), Err(home)) => Err(Error::usage(format!("no state directory: {state}, and {home}"))
-            .hint("name one with --state-dir DIR or CONSENSUSCTL_STATE_DIR")),
-    }
-}
-
-/// The directory in an environment variable, or why it cannot be used. The XDG Base Directory specification requires
-/// relative paths to be ignored.
-fn absolute(variable: &str) -> std::result::Result<PathBuf, String> {
-    match env::var_os(variable).filter(|value| !value.is_empty()).map(PathBuf::from) {
-        None => Err(format!("${variable} is not set")),
-        Some(path) if path.is_absolute() => Ok(path),
-        Some(path) => Err(format!("${variable} is `{}`, not an absolute path", path.display())),
     }
 }
 

@@ -21,6 +21,9 @@ pub struct HostSetup {
     pub marker_disk: Arc<dyn Disk>,
     /// The rollback marker that was found outside the data directory, if any.
     pub own_marker: Option<RollbackMarker>,
+    /// Whether the cluster goes on if all its voters return to older copies together. A node that is behind `own_marker`
+    /// then asks the other voters, instead of giving up its vote at once.
+    pub allows_joint_rollback: bool,
     /// The lowest id that the data directory gets if the directory turns out to be an older copy.
     pub new_data_id: DataId,
     /// The members according to the cluster file.
@@ -88,6 +91,7 @@ pub fn assemble<P: FullProtocol, M: StateMachine>(
     // If this file is damaged or has another owner, the directory cannot be opened.
     let of_peers = PeerMarkers::read(&*host.marker_disk, &dir).unwrap_or_default();
     let mut found = Markers { own: host.own_marker, of_peers };
+    let doubted = found.own.take_if(|_| host.allows_joint_rollback);
     let opened = open(host.disk, found.inform(config, host.new_data_id), empty)?;
 
     let replica = opened.sequencer.protocol();
@@ -104,7 +108,11 @@ pub fn assemble<P: FullProtocol, M: StateMachine>(
         markers: &found.of_peers,
     })?;
     found.of_peers.founders = founding.proven_founders();
+    let members = replica.configuration();
+    let is_in_doubt = doubted.is_some_and(|marker| run.is_behind(&marker));
+    let unasked = members.ids().filter(|id| is_in_doubt && *id != me && members.is_voter(*id)).collect();
     let setup = HandshakeSetup {
+        unasked,
         cluster_id,
         key,
         run,

@@ -7,7 +7,8 @@
 //!    handshake message returns the sender's marker for the receiver. If no incarnation of the receiver's data
 //!    directory got that far, the directory is an older copy, and the receiver refuses all links. Under BFT, the
 //!    receiver believes only what it has signed itself. A peer records an incarnation only after it has passed this
-//!    check, so a lost answer never makes the peer forget the evidence.
+//!    check, so a lost answer never makes the peer forget the evidence. A node that suspects its own directory opens no
+//!    link until it has passed this check with every voter: see [`HandshakeSetup::unasked`].
 //! 3. **Two processes as one member**, for example after a data directory was copied. Each would make promises that the
 //!    other does not know of. The process that was started earlier is refused for as long as the other process is
 //!    heard. After that, the earlier process is an older copy.
@@ -26,6 +27,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
+use consensusctl_core::text::joined;
 use consensusctl_core::{Lsn, NodeId, SecretKey, Time, probe};
 use consensusctl_telemetry::WireVersions;
 use consensusctl_wal::{IncarnationStart, PeerMarkers, RollbackMarker, SignedMarker};
@@ -99,6 +101,9 @@ pub struct HandshakeSetup {
     pub address: String,
     /// What the node must prove before it takes part in the protocol.
     pub founding: Founding,
+    /// If the data directory is behind the node's own rollback marker: the voters that have yet to say what they remember
+    /// of the node. If none of them remembers more, the whole cluster has returned to older copies, which is no accident.
+    pub unasked: BTreeSet<NodeId>,
     /// The protocol options that must be equal on all nodes. See
     /// [`OptionRules::shared_options`](consensusctl_core::OptionRules::shared_options).
     pub shared_options: BTreeMap<String, u64>,
@@ -209,10 +214,22 @@ impl Handshake {
     ///
     /// Returns `None` while the node is a [founder without proof](Founding::is_asking). Also returns `None` if the
     /// node has lost records of what it signed. Its peers must then keep the position that they know, because the lost
-    /// data may still be restored.
+    /// data may still be restored. The same holds while there are [unasked voters](HandshakeSetup::unasked).
     pub fn marker(&self) -> Option<RollbackMarker> {
-        let HandshakeSetup { key_is_spent, founding, run, .. } = &self.setup;
-        (!key_is_spent && !founding.is_asking()).then(|| run.marker(self.durable))
+        let HandshakeSetup { key_is_spent, founding, unasked, run, .. } = &self.setup;
+        (!key_is_spent && !founding.is_asking() && unasked.is_empty()).then(|| run.marker(self.durable))
+    }
+
+    /// Why the node opens no link yet, if it waits for [unasked voters](HandshakeSetup::unasked).
+    pub fn doubt(&self) -> Option<String> {
+        let unasked = &self.setup.unasked;
+        (!unasked.is_empty()).then(|| {
+            format!(
+                "the data directory is an older copy, so this replica does not vote until these nodes have said what \
+                 they remember of it: {}",
+                joined(unasked)
+            )
+        })
     }
 
     /// What the node has learned from handshakes and must save to disk: its peers' durable positions, and whether its
@@ -309,8 +326,12 @@ impl Handshake {
         if !self.setup.key_is_spent {
             self.verify_own_data(peer, message)?;
         }
+        self.setup.unasked.remove(&peer);
         if self.setup.founding.is_asking() && !message.is_first {
             return Err(HandshakeError::Waiting);
+        }
+        if let Some(doubt) = self.doubt().filter(|_| !message.is_first) {
+            return Err(HandshakeError::Refused(doubt));
         }
         let Some(reached) = message.reached else { return Ok(()) };
         let incarnation = reached.marker.incarnation;

@@ -71,6 +71,9 @@ pub(crate) async fn await_founding(handshake: Arc<SharedHandshake>) {
     if handshake.with(|it, _| it.founding().is_asking()) {
         tracing::info!("has no data, and founds a cluster once its peers have shown that none exists");
     }
+    if let Some(doubt) = handshake.with(|it, _| it.doubt()) {
+        tracing::warn!("{doubt}");
+    }
     while !handshake.with(|it, _| it.founding().may_run()) {
         tokio::time::sleep(FOUNDING_POLL_INTERVAL).await;
     }

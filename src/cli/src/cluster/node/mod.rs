@@ -216,14 +216,15 @@ pub(crate) async fn run(context: &mut CliContext<'_>, args: NodeArgs) -> CliResu
     let signals = Signals::of_node()?;
     let RestoreTarget { id, data_dir, key_file } = target;
     let certificate = args.files.certificate_of(&file, id);
+    let marker = args
+        .marker
+        .clone()
+        .or_else(|| consensusctl_node::default_marker(context.state().ok()?.path(), config.cluster_id, id));
     let start = NodeStart {
         id,
         create: create.map(|id| id.0),
         data_dir,
-        marker: args
-            .marker
-            .clone()
-            .or_else(|| FirstStarts::default_marker(context.state().ok()?, &config, id)),
+        marker,
         laboratory: args.laboratory,
         certificate,
         key_file,
