@@ -138,8 +138,6 @@ pub fn node_config(config: &ClusterConfig, start: NodeStart) -> Result<ServerCon
             None => Launch::Configured,
         },
         marker: start.marker,
-        // With etcd, copying all directories back is a common way to restore a cluster.
-        allows_joint_rollback: etcd.is_some(),
         laboratory: start.laboratory,
         record_events: config.record_events,
         request_timeout: config.request_timeout,

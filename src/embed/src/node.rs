@@ -53,7 +53,7 @@ pub struct NodeOptions {
     pub listen: Option<String>,
     /// A file on another volume in which the node records its durable position. With this file, the node notices by
     /// itself if its directory is replaced by an older copy. The default is a file below `$XDG_STATE_HOME/consensusctl`
-    /// or `~/.local/state/consensusctl`. Only that default lets all members return to older copies together.
+    /// or `~/.local/state/consensusctl`.
     pub rollback_marker: Option<PathBuf>,
     /// How long a call waits for a quorum. The default is five seconds. A [`Client`](crate::Client) gives up after twenty
     /// seconds, so with fifteen or more, one node without a quorum can use up a client's whole call.
@@ -409,14 +409,12 @@ impl Starter {
             keys: self.identity.keys(),
             data_dir: self.dir.join(DATA),
             create: is_new.then_some(data_id),
-            launch: node::Launch::Configured,
+            launch: node::Launch::Embedded,
             marker: self
                 .options
                 .rollback_marker
                 .clone()
                 .or_else(|| node::default_marker(&node::default_state_dir().ok()?, cluster.id, *id)),
-            // Without backups, copying all directories back is the only way to restore a cluster.
-            allows_joint_rollback: self.options.rollback_marker.is_none(),
             laboratory: false,
             record_events: false,
             request_timeout: self.options.request_timeout,

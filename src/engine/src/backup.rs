@@ -13,7 +13,7 @@ use consensusctl_core::{
     BootstrapMember, Configuration, DataId, Decode, DecodeError, Digest, DisasterRecovery, Encode,
     FaultModel, Index, Lsn, Reader, Sha256, SnapshotMeta, State, StateMachine, WallTime,
 };
-use consensusctl_wal::{DataDir, Disk, Identity, REVOCATIONS, WalError, WalOptions, replace_file};
+use consensusctl_wal::{DataDir, Disk, Identity, WalError, WalOptions, write_revocations};
 
 use crate::{Attestation, KeptState};
 
@@ -82,7 +82,7 @@ pub struct BackupOrigin {
     pub protocol: String,
     /// Whether the state was saved without a quorum, so that it may lack acknowledged writes.
     pub may_be_behind: bool,
-    /// The certificates that the cluster has revoked, as in the file [`REVOCATIONS`]. The new cluster may have the same CA.
+    /// The certificates that the cluster has revoked. The new cluster may have the same CA.
     pub revocations: Bytes,
 }
 
@@ -258,10 +258,9 @@ impl<M: StateMachine> Backup<M> {
     ) -> Result<SnapshotMeta, WalError> {
         let BootstrapMember { id, cluster_id, .. } = *member;
         let owner = Identity { cluster_id, node: id, protocol: P::NAME.to_owned() };
-        let revocations = dir.join(REVOCATIONS);
         let dir = DataDir::open(disk, dir, owner, options, Some(DataId::BOOTSTRAP), WallTime::default())?;
         if !self.origin.revocations.is_empty() {
-            replace_file(dir.disk(), &revocations, &self.origin.revocations)?;
+            write_revocations(dir.disk(), dir.path(), dir.owner(), &self.origin.revocations)?;
         }
         let snapshot = self.state.snapshot();
         let configuration = Arc::new(bootstrap.clone());

@@ -67,8 +67,6 @@ pub struct NodeConfig {
     /// The path of the rollback marker: a file outside the data directory that records how far the log is durable. With
     /// this file, the node notices if its directory is replaced by an older copy.
     pub marker: Option<PathBuf>,
-    /// Whether the cluster goes on if all its voters return to older copies together.
-    pub allows_joint_rollback: bool,
     /// Whether faults may be injected into this node.
     pub laboratory: bool,
     /// Whether to record [events](crate::Handle::events).
@@ -127,7 +125,6 @@ impl NodeConfig {
                 create: Some(DataId::BOOTSTRAP),
                 launch: Launch::Supervised,
                 marker: None,
-                allows_joint_rollback: false,
                 laboratory: false,
                 record_events: true,
                 request_timeout: DEFAULT_REQUEST_TIMEOUT,

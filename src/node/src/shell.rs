@@ -239,7 +239,7 @@ impl<M: StateMachine> Node<M> {
             attack: config.attack.clone(),
         };
         let inputs = Inputs { reports: from_threads, messages, _inbox: inbox, requests: from_handle };
-        let founding = await_founding(handshake.clone());
+        let founding = await_founding(handshake.clone(), config.marker.clone());
         let run = async {
             founding.await;
             core.run(inputs).await;
@@ -415,7 +415,6 @@ fn host_setup(
         disk: faults.wrap(Arc::new(disk.clone())),
         marker_disk: Arc::new(disk.clone()),
         own_marker,
-        allows_joint_rollback: config.allows_joint_rollback,
         new_data_id: new_data_id(),
         listed: config.members.iter().map(|member| member.id).collect(),
         launch: config.launch,

@@ -98,7 +98,6 @@ pub(super) async fn start_for(clients: ClientPolicy, others: &[(u64, &str)], lab
         launch: consensusctl_node::Launch::Supervised,
         replaced_cluster: None,
         marker: None,
-        allows_joint_rollback: false,
         laboratory,
         record_events: true,
         request_timeout: DEFAULT_REQUEST_TIMEOUT,

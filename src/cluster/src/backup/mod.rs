@@ -19,7 +19,7 @@ use consensusctl_net::tls::Revocations;
 use consensusctl_node::wall_time;
 use consensusctl_server::{etcd_snapshot, registry};
 use consensusctl_wal::{
-    REVOCATIONS, RealDisk, WalOptions, holds_data, is_partly_restored, list_data_dir, older_owner,
+    RealDisk, WalOptions, holds_data, is_partly_restored, list_data_dir, older_owner, read_revocations,
     restore_into,
 };
 use first_starts::{FirstStarts, Revisions};
@@ -188,7 +188,17 @@ pub fn salvage(
         marker: supervised.map_or_default(|cluster| cluster.node_marker(id)),
         key: config.member(id).and_then(|member| member.public_key),
     };
-    let survivors: Vec<_> = dirs.iter().map(survivor).collect();
+    let mut survivors = Vec::new();
+    let mut reports = Vec::new();
+    for node in dirs.iter().map(survivor) {
+        match read_revocations(&RealDisk, &node.dir) {
+            Ok(entries) => {
+                reports.push(Revocations::from_entries(&entries));
+                survivors.push(node);
+            }
+            Err(error) => report(node.id, Err(error.into())),
+        }
+    }
     let is_older = dirs.values().any(|dir| older_owner(&RealDisk, dir).is_some());
     let mut found = match config.entry().earlier_version {
         Some(version) if is_older => {
@@ -196,11 +206,9 @@ pub fn salvage(
         }
         _ => (config.entry().salvage)(&survivors, &trusted_cluster(config), report),
     }?;
-    let mut revocations = Revocations::default();
-    for entries in dirs.values().filter_map(|dir| std::fs::read(dir.join(REVOCATIONS)).ok()) {
-        revocations.merge(&Revocations::from_entries(&entries));
-    }
-    found.origin.revocations = revocations.report().entries;
+    // With fewer directories, the state itself is the word of possible liars.
+    let votes = reports.len().min(config.entry().adversaries(config.members.len()) + 1);
+    found.origin.revocations = Revocations::agreed(&reports, votes).report().entries;
     Some(found)
 }
 

@@ -23,6 +23,7 @@ use std::fs::File;
 use std::path::Path;
 
 use certificates::{Tls, issue_certificates};
+use consensusctl_node::default_marker;
 use consensusctl_server::{EtcdMode, PortKind};
 use consensusctl_telemetry::Advertised;
 pub use directory::has_objection;
@@ -101,9 +102,7 @@ impl EtcdFlags {
             id: identity.id,
             data_dir: dir.node(),
             create: create.map(|id| id.0),
-            marker: state.and_then(|state| {
-                consensusctl_node::default_marker(state.path(), identity.cluster_id, identity.id)
-            }),
+            marker: state.and_then(|state| default_marker(state.path(), dir.key_of(&identity), identity.id)),
             ..NodeStart::default()
         };
         Ok(EtcdNode { config, start, lock: dir.lock })

@@ -21,9 +21,6 @@ pub struct HostSetup {
     pub marker_disk: Arc<dyn Disk>,
     /// The rollback marker that was found outside the data directory, if any.
     pub own_marker: Option<RollbackMarker>,
-    /// Whether the cluster goes on if all its voters return to older copies together. A node that is behind `own_marker`
-    /// then asks the other voters, instead of giving up its vote at once.
-    pub allows_joint_rollback: bool,
     /// The lowest id that the data directory gets if the directory turns out to be an older copy.
     pub new_data_id: DataId,
     /// The members according to the cluster file.
@@ -83,15 +80,17 @@ pub fn assemble<P: FullProtocol, M: StateMachine>(
     let me = config.id;
     let cluster_id = config.cluster_id;
     let dir = config.data_dir.clone();
-    let founders = config.configuration.ids().collect();
+    let founders: BTreeSet<_> = config.configuration.ids().collect();
     let key = config.keys.secret().filter(|_| P::FAULT_MODEL == FaultModel::Byzantine).cloned();
     let shared_options = P::shared_options(&config.options);
     let log_loop = LogLoop::new(P::leader_timeout(&config.options));
 
     // If this file is damaged or has another owner, the directory cannot be opened.
     let of_peers = PeerMarkers::read(&*host.marker_disk, &dir).unwrap_or_default();
-    let mut found = Markers { own: host.own_marker, of_peers };
-    let doubted = found.own.take_if(|_| host.allows_joint_rollback);
+    // A copy from before the founder had any peers has nobody to ask.
+    let has_peers = founders.len() > 1 || !of_peers.of.is_empty();
+    let asks_voters = host.launch.allows_joint_rollback() && has_peers;
+    let mut found = Markers { own: host.own_marker, asks_voters, of_peers };
     let opened = open(host.disk, found.inform(config, host.new_data_id), empty)?;
 
     let replica = opened.sequencer.protocol();
@@ -108,11 +107,8 @@ pub fn assemble<P: FullProtocol, M: StateMachine>(
         markers: &found.of_peers,
     })?;
     found.of_peers.founders = founding.proven_founders();
-    let members = replica.configuration();
-    let is_in_doubt = doubted.is_some_and(|marker| run.is_behind(&marker));
-    let unasked = members.ids().filter(|id| is_in_doubt && *id != me && members.is_voter(*id)).collect();
     let setup = HandshakeSetup {
-        unasked,
+        launch: host.launch,
         cluster_id,
         key,
         run,
@@ -124,7 +120,11 @@ pub fn assemble<P: FullProtocol, M: StateMachine>(
         shared_options: shared_options.into_iter().map(|(name, value)| (name.to_owned(), value)).collect(),
         founding,
     };
-    let (handshake, commits) = found.begin(setup, replica.commit_history());
+    let (mut handshake, commits) = found.begin(setup, replica.commit_history());
+    if let Some(marker) = found.own.filter(|_| asks_voters) {
+        let members = replica.configuration();
+        handshake.compare_with_own(&marker, members.ids().filter(|id| *id != me && members.is_voter(*id)));
+    }
     let markers = MarkerKeeper {
         disk: host.marker_disk,
         dir,

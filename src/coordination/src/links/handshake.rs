@@ -8,7 +8,7 @@
 //!    directory got that far, the directory is an older copy, and the receiver refuses all links. Under BFT, the
 //!    receiver believes only what it has signed itself. A peer records an incarnation only after it has passed this
 //!    check, so a lost answer never makes the peer forget the evidence. A node that suspects its own directory opens no
-//!    link until it has passed this check with every voter: see [`HandshakeSetup::unasked`].
+//!    link until it has passed this check with every voter: see [`Handshake::compare_with_own`].
 //! 3. **Two processes as one member**, for example after a data directory was copied. Each would make promises that the
 //!    other does not know of. The process that was started earlier is refused for as long as the other process is
 //!    heard. After that, the earlier process is an older copy.
@@ -32,7 +32,7 @@ use consensusctl_core::{Lsn, NodeId, SecretKey, Time, probe};
 use consensusctl_telemetry::WireVersions;
 use consensusctl_wal::{IncarnationStart, PeerMarkers, RollbackMarker, SignedMarker};
 
-use super::founding::Founding;
+use super::founding::{Founding, Launch};
 
 /// How long a handshake counts as recent. Peers repeat the handshake several times within this period, so a process
 /// that is silent for longer has probably ended.
@@ -101,9 +101,8 @@ pub struct HandshakeSetup {
     pub address: String,
     /// What the node must prove before it takes part in the protocol.
     pub founding: Founding,
-    /// If the data directory is behind the node's own rollback marker: the voters that have yet to say what they remember
-    /// of the node. If none of them remembers more, the whole cluster has returned to older copies, which is no accident.
-    pub unasked: BTreeSet<NodeId>,
+    /// Where the settings of the node come from.
+    pub launch: Launch,
     /// The protocol options that must be equal on all nodes. See
     /// [`OptionRules::shared_options`](consensusctl_core::OptionRules::shared_options).
     pub shared_options: BTreeMap<String, u64>,
@@ -123,6 +122,8 @@ pub struct Handshake {
     /// A rollback marker records how far a node's durable log had got, so that an older copy of its data can be
     /// detected.
     stored: BTreeSet<NodeId>,
+    /// The voters that have yet to confirm the node's data: see [`compare_with_own`](Self::compare_with_own).
+    unconfirmed: BTreeSet<NodeId>,
 }
 
 #[derive(Debug)]
@@ -166,7 +167,25 @@ impl Handshake {
         let stored = of.keys().copied().collect();
         let founders = setup.founding.proven_founders();
         let markers = PeerMarkers { of, runs, founders, ..PeerMarkers::default() };
-        Self { setup, durable: Lsn::ZERO, markers, processes: BTreeMap::new(), witness: None, stored }
+        Self {
+            setup,
+            durable: Lsn::ZERO,
+            markers,
+            processes: BTreeMap::new(),
+            witness: None,
+            stored,
+            unconfirmed: BTreeSet::new(),
+        }
+    }
+
+    /// If the data directory is behind the node's own `marker`, the node opens no link until each of the other `voters`
+    /// has confirmed that it remembers no more of the node than the directory has. The whole cluster has then returned
+    /// to older copies, which is no accident.
+    pub(super) fn compare_with_own(&mut self, marker: &RollbackMarker, voters: impl Iterator<Item = NodeId>) {
+        let has_started_over = self.setup.run.is_first() || self.setup.founding.is_asking();
+        if !has_started_over && self.outdated_by(marker) == Some(Outdated::OldCopy) {
+            self.unconfirmed = voters.collect();
+        }
     }
 
     /// Notes that the node's log is durable up to this record.
@@ -214,20 +233,26 @@ impl Handshake {
     ///
     /// Returns `None` while the node is a [founder without proof](Founding::is_asking). Also returns `None` if the
     /// node has lost records of what it signed. Its peers must then keep the position that they know, because the lost
-    /// data may still be restored. The same holds while there are [unasked voters](HandshakeSetup::unasked).
+    /// data may still be restored. The same holds while the node has a [doubt](Self::doubt).
     pub fn marker(&self) -> Option<RollbackMarker> {
-        let HandshakeSetup { key_is_spent, founding, unasked, run, .. } = &self.setup;
-        (!key_is_spent && !founding.is_asking() && unasked.is_empty()).then(|| run.marker(self.durable))
+        let HandshakeSetup { key_is_spent, founding, run, .. } = &self.setup;
+        (!key_is_spent && !founding.is_asking() && self.unconfirmed.is_empty())
+            .then(|| run.marker(self.durable))
     }
 
-    /// Why the node opens no link yet, if it waits for [unasked voters](HandshakeSetup::unasked).
+    /// The marker to save outside the data directory. A node that has never had a peer is its whole cluster, and so saves
+    /// none if whole clusters may go back.
+    pub fn own_marker(&self) -> Option<RollbackMarker> {
+        self.marker().filter(|_| !self.setup.launch.allows_joint_rollback() || !self.markers.of.is_empty())
+    }
+
+    /// Why the node opens no link yet, if its data directory is behind its own marker.
     pub fn doubt(&self) -> Option<String> {
-        let unasked = &self.setup.unasked;
-        (!unasked.is_empty()).then(|| {
+        (!self.unconfirmed.is_empty()).then(|| {
             format!(
                 "the data directory is an older copy, so this replica does not vote until these nodes have said what \
                  they remember of it: {}",
-                joined(unasked)
+                joined(&self.unconfirmed)
             )
         })
     }
@@ -326,7 +351,10 @@ impl Handshake {
         if !self.setup.key_is_spent {
             self.verify_own_data(peer, message)?;
         }
-        self.setup.unasked.remove(&peer);
+        // A peer that has lost its disk confirms nothing.
+        if message.remembered.is_some() {
+            self.unconfirmed.remove(&peer);
+        }
         if self.setup.founding.is_asking() && !message.is_first {
             return Err(HandshakeError::Waiting);
         }

@@ -104,6 +104,9 @@ pub struct Markers {
     /// The node's own last recorded durable position. It is stored outside the data directory, so that it can reveal a
     /// rollback of that directory.
     pub own: Option<RollbackMarker>,
+    /// Whether a node that is behind its `own` marker [asks the voters](Handshake::compare_with_own), instead of giving up
+    /// its vote at once.
+    pub asks_voters: bool,
     /// The markers in the file `peers` in the node's data directory.
     pub of_peers: PeerMarkers,
 }
@@ -126,7 +129,7 @@ impl Markers {
         probe!("a node starts with a clock that is behind its last incarnation", if config.started.0 < floor);
         EngineConfig {
             create: config.create.map(|id| if id == DataId::BOOTSTRAP { id } else { id.above(floor) }),
-            known: RollbackMarker::furthest(self.own, &self.of_peers)
+            known: RollbackMarker::furthest(self.own.filter(|_| !self.asks_voters), &self.of_peers)
                 .map(|known| (known, new_id.above(floor))),
             set_aside: old_copy.filter(|_| set_aside),
             committed: self.of_peers.committed.clone(),
@@ -193,7 +196,7 @@ mod tests {
     fn the_next_incarnation_keeps_what_is_not_reported_yet() {
         let of_peers =
             PeerMarkers { answered: Some((8, Index(4))), lost: Some(Index(3)), ..PeerMarkers::default() };
-        let (_, commits) = Markers { own: None, of_peers: of_peers.clone() }
+        let (_, commits) = Markers { of_peers: of_peers.clone(), ..Markers::default() }
             .begin(HandshakeSetup::default(), CommitHistory::default());
         assert_eq!(commits.add_to(PeerMarkers::default(), 9), of_peers);
     }
@@ -239,7 +242,7 @@ mod tests {
             committed: history(),
             ..PeerMarkers::default()
         };
-        let markers = Markers { own: None, of_peers };
+        let markers = Markers { of_peers, ..Markers::default() };
         for (clock, floor) in [(51, 50), (50, 50), (49, 50 + UNSEEN_INCARNATIONS + 7)] {
             let config =
                 EngineConfig::<Toy> { create: Some(id), started: WallTime(clock), ..engine_config(()) };

@@ -102,16 +102,17 @@ fn a_node_that_comes_back_with_less_finds_out() {
 fn a_node_that_is_behind_its_marker_opens_no_link_before_every_voter_has_answered() {
     let now = Time::ZERO;
     let third = NodeId(3);
+    let own = RollbackMarker { data_id: DataId::BOOTSTRAP, incarnation: 25, last_lsn: Lsn(60) };
     for (found, is_old) in [((20, 50), false), ((20, 49), true)] {
         let mut node = run(None, DataId::BOOTSTRAP, found, 30);
-        node.setup.unasked = [WITNESS, third].into();
-        let mut uninformed = run(None, DataId::BOOTSTRAP, (0, 0), 10);
-        assert!(greet(&mut node, &mut uninformed, now).unwrap_err().to_string().ends_with("of it: 3"));
-        assert_eq!(node.marker(), None, "the node must not overwrite the evidence");
+        node.compare_with_own(&own, [WITNESS, third].into_iter());
+        let mut wiped = run(None, DataId::BOOTSTRAP, (0, 0), 10);
+        assert!(greet(&mut node, &mut wiped, now).unwrap_err().to_string().ends_with("of it: 2, 3"));
+        assert_eq!(node.own_marker(), None, "the node must not overwrite the evidence");
 
         let informed = witness(None, now).greeting(NODE, now, true);
         assert_eq!(node.verify(third, "c", &informed, now).is_err(), is_old);
-        assert_eq!(greet(&mut node, &mut uninformed, now).is_err(), is_old);
+        assert_eq!(greet(&mut node, &mut witness(None, now), now).is_err(), is_old);
     }
 }
 

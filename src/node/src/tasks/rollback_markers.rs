@@ -67,12 +67,15 @@ pub(crate) async fn watch_incarnation<M: StateMachine>(node: Handle<M>, markers:
 }
 
 /// Waits until the node [may run](consensusctl_coordination::Founding::may_run) its protocol. Calls queue up meanwhile.
-pub(crate) async fn await_founding(handshake: Arc<SharedHandshake>) {
+pub(crate) async fn await_founding(handshake: Arc<SharedHandshake>, marker: Option<PathBuf>) {
     if handshake.with(|it, _| it.founding().is_asking()) {
         tracing::info!("has no data, and founds a cluster once its peers have shown that none exists");
     }
-    if let Some(doubt) = handshake.with(|it, _| it.doubt()) {
-        tracing::warn!("{doubt}");
+    if let Some((doubt, marker)) = handshake.with(|it, _| it.doubt()).zip(marker) {
+        let marker = marker.display();
+        tracing::warn!(
+            "{doubt}. To go on without them and give up later writes, stop the node and remove {marker}"
+        );
     }
     while !handshake.with(|it, _| it.founding().may_run()) {
         tokio::time::sleep(FOUNDING_POLL_INTERVAL).await;
@@ -137,7 +140,7 @@ pub(crate) fn run_markers(
     quarantine: &Quarantine,
     end: &Receiver<ToMarkers>,
 ) -> Result<(), NodeFailure> {
-    let write_own = || own_file.write(handshake.with(|it, _| it.marker()));
+    let write_own = || own_file.write(handshake.with(|it, _| it.own_marker()));
     let current = |keeper: &MarkerKeeper| handshake.with(|it, _| keeper.current(it, &commits.lock()));
     let reason = loop {
         own_file.fault.send_replace(write_own().err().as_ref().and_then(storage_fault));

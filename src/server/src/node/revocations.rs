@@ -12,15 +12,13 @@
 //! Under etcd's flags, a node follows only its own lists, as etcd does.
 
 use std::collections::BTreeMap;
-use std::io::ErrorKind;
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use consensusctl_client::proto::pb::control::GetRevocationsRequest;
 use consensusctl_core::{Configuration, FaultModel, Index, NodeId};
 use consensusctl_net::log_throttle::RepeatedWarning;
 use consensusctl_net::tls::{RELOAD_INTERVAL, RevocationSync, Revocations};
-use consensusctl_wal::{REVOCATIONS, RealDisk, replace_file};
+use consensusctl_wal::{Identity, RealDisk, read_revocations, write_revocations};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -43,25 +41,14 @@ type Reports = BTreeMap<NodeId, Revocations>;
 /// Applies the stored revocations, and makes clients wait. Returns the task that learns further revocations and lets
 /// the clients in. Call this before the node's ports are served.
 pub(crate) fn share_revocations(node: Handle) -> impl Future<Output = ()> {
-    let file = node.shared.data_dir.join(REVOCATIONS);
-    let stored = read(&file);
+    // The node would not have started with a damaged file.
+    let stored = read_revocations(&RealDisk, &node.shared.data_dir).unwrap_or_default();
+    let stored = Revocations::from_entries(&stored);
     node.credentials().share_revocations(&stored, RevocationSync::Starting);
-    follow_peers(node, file, stored)
+    follow_peers(node, stored)
 }
 
-fn read(file: &Path) -> Revocations {
-    match std::fs::read(file) {
-        Ok(entries) => Revocations::from_entries(&entries),
-        Err(error) => {
-            if error.kind() != ErrorKind::NotFound {
-                tracing::warn!(%error, "cannot read {}, and asks its peers instead", file.display());
-            }
-            Revocations::default()
-        }
-    }
-}
-
-async fn follow_peers(node: Handle, file: PathBuf, stored: Revocations) {
+async fn follow_peers(node: Handle, stored: Revocations) {
     let peers = Peers::default();
     let mut stored_digest = stored.report().digest;
     let mut sync = RevocationSync::Starting;
@@ -84,8 +71,13 @@ async fn follow_peers(node: Handle, file: PathBuf, stored: Revocations) {
 
         let known = node.credentials().revocation_report();
         if known.digest != stored_digest {
-            let file = file.clone();
-            match spawn_blocking(move || replace_file(&RealDisk, &file, &known.entries)).await {
+            let dir = node.shared.data_dir.clone();
+            let owner = Identity {
+                cluster_id: node.cluster_id(),
+                node: node.id(),
+                protocol: node.protocol().to_owned(),
+            };
+            match spawn_blocking(move || write_revocations(&RealDisk, &dir, &owner, &known.entries)).await {
                 Ok(Ok(())) => stored_digest = known.digest,
                 Ok(Err(error)) if warning.record(Instant::now()).is_some() => {
                     tracing::warn!(node = node.id().0, "cannot store the revoked certificates: {error}");

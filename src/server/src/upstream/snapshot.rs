@@ -9,8 +9,9 @@ use bytes::Bytes;
 use consensusctl_client::proto::pb::etcdserverpb::SnapshotResponse;
 use consensusctl_client::{Client, Download};
 use consensusctl_core::{Digest, FaultModel, Sha256};
-use consensusctl_engine::{Backup, BackupOrigin, backup_parts};
+use consensusctl_engine::{Backup, BackupOrigin, backup_parts, write_backup};
 use consensusctl_kv::{Store, StoredPassword};
+use consensusctl_net::tls::Revocations;
 use tokio::runtime;
 use tokio::sync::{OwnedMutexGuard, mpsc};
 use tokio::task::spawn_blocking;
@@ -122,6 +123,13 @@ pub(super) async fn relay(
             (size * VERIFIED_STORE_DIVISOR).div_ceil(1 << 20)
         )));
     }
+    let mut origin = BackupOrigin { cluster_id, ..BackupOrigin::default() };
+    if is_byzantine {
+        let agreed = cluster.revocations(&Revocations::default()).await;
+        let agreed =
+            agreed.ok_or_else(|| Status::unavailable("too few nodes report the revoked certificates"))?;
+        origin.revocations = agreed.report().entries;
+    }
     let mut sources = client.download().await.map_err(client_error)?;
     let runtime = runtime::Handle::current();
     Ok(respond(permit, move |sink| {
@@ -131,7 +139,7 @@ pub(super) async fn relay(
             && let Some(source) = runtime.block_on(sources.next())
         {
             let max_bytes = size.saturating_mul(2).saturating_add(MAX_BESIDES_KEYS);
-            file = source.map_err(client_error).and_then(|it| fetch(sink, it, cluster_id, max_bytes));
+            file = source.map_err(client_error).and_then(|it| fetch(sink, it, &origin, max_bytes));
         }
         drop(turn);
         let mut file = file?;
@@ -149,10 +157,11 @@ pub(super) async fn relay(
 /// Downloads a snapshot of the store to an anonymous temporary file.
 ///
 /// Under BFT, fails if the snapshot exceeds `max_bytes`, or does not have the digest on which the replicas agree.
+/// The file then gets the `agreed` revocations.
 fn fetch(
     SnapshotSink { runtime, responses, .. }: &SnapshotSink,
     mut download: Download,
-    cluster_id: u64,
+    agreed: &BackupOrigin,
     max_bytes: u64,
 ) -> Result<File, Status> {
     let wrong = || Err(Status::unavailable("the state differs from the one on which the nodes agree"));
@@ -172,17 +181,20 @@ fn fetch(
     let fault_model = |protocol: &str| {
         Some(registry::find(protocol)?.fault_model).filter(|it| *it == FaultModel::Byzantine)
     };
-    match Backup::read(BufReader::new(&file), Store::new(), fault_model) {
-        Ok(Backup { digest, origin, attestation: None, .. })
-            if digest == expected
-                && origin.cluster_id == cluster_id
-                && !origin.may_be_behind
-                && origin.revocations.is_empty() =>
-        {
-            Ok(file)
-        }
-        _ => wrong(),
+    let Ok(Backup { digest, origin, attestation: None, mut state, .. }) =
+        Backup::read(BufReader::new(&file), Store::new(), fault_model)
+    else {
+        return wrong();
+    };
+    if digest != expected || origin.cluster_id != agreed.cluster_id || origin.may_be_behind {
+        return wrong();
     }
+    if origin.revocations != agreed.revocations {
+        file = tempfile::tempfile()?;
+        let origin = BackupOrigin { revocations: agreed.revocations.clone(), ..origin };
+        write_backup(&origin, &*state.snapshot(), &mut file)?;
+    }
+    Ok(file)
 }
 
 /// Sends the pieces of a snapshot to a client, from a thread that may block.

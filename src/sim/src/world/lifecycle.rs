@@ -54,7 +54,6 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let disk =
             Arc::new(WatchedDisk { disk: node.disk.clone(), violation: Arc::clone(&node.disk_violation) });
         let host = HostSetup {
-            allows_joint_rollback: false,
             disk: disk.clone(),
             marker_disk: disk,
             own_marker: node.storage.known(),

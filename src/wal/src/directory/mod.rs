@@ -3,6 +3,7 @@
 pub(crate) mod inventory;
 pub(crate) mod peer_markers;
 pub(crate) mod results_file;
+pub(crate) mod revocations;
 pub(crate) mod rollback_marker;
 pub(crate) mod small_file;
 pub(crate) mod spent_key;
@@ -39,7 +40,7 @@ pub const RUNS: &str = "runs";
 /// The name of the [`ResultsFile`](crate::ResultsFile). A node starts without it, and it does not count as data.
 pub const RESULTS: &str = "results";
 /// The name of the file with the certificates that the cluster has revoked. It does not count as data.
-pub const REVOCATIONS: &str = "revocations";
+const REVOCATIONS: &str = "revocations";
 pub(crate) const LOG: &str = "wal";
 pub(crate) const SNAPSHOTS: &str = "snapshots";
 
@@ -223,7 +224,8 @@ pub(crate) fn check_files(disk: &dyn Disk, dir: &Path, owner: &Identity) -> Resu
 }
 
 fn check_small_files(disk: &dyn Disk, dir: &Path, owner: &Identity) -> Result<(), WalError> {
-    SMALL_FILES.iter().try_for_each(|name| ChecksummedFile::check(disk, &dir.join(name), owner))
+    SMALL_FILES.iter().try_for_each(|name| ChecksummedFile::check(disk, &dir.join(name), owner))?;
+    revocations::read_revocations(disk, dir).map(drop)
 }
 
 /// Creates a directory and its missing parents, each durable before the next.

@@ -31,14 +31,24 @@ pub(super) const OBJECTION_PERIOD: Duration = Duration::from_secs(2);
 /// Where the settings of a node come from, which decides what the settings prove.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Launch {
-    /// A configuration or an invitation, which may be a copy from before the cluster ran. It proves nothing.
+    /// A configuration, which may be a copy from before the cluster ran. It proves nothing.
     #[default]
     Configured,
     /// etcd's flags, which stay the same whatever has happened since. They prove nothing, and name no cluster id, so a sole
     /// founder must also heed the members of clusters with other ids.
     EtcdFlags,
+    /// An invitation to an embedded node, which may be a copy, too.
+    Embedded,
     /// A program that starts all members, and lets a node create its data only if no member has any.
     Supervised,
+}
+
+impl Launch {
+    /// Whether the cluster goes on if all its voters return to older copies together. That is how etcd's users restore a
+    /// cluster, and embedded nodes have no other backups.
+    pub(super) fn allows_joint_rollback(self) -> bool {
+        matches!(self, Self::EtcdFlags | Self::Embedded)
+    }
 }
 
 /// What a starting node has found.
@@ -106,7 +116,7 @@ impl Founding {
         let Evidence { me, launch, listed, members, run, is_restored, markers } = evidence;
         let others = |founders: &BTreeSet<NodeId>| match launch {
             Launch::Supervised => BTreeSet::new(),
-            Launch::Configured | Launch::EtcdFlags => founders - &BTreeSet::from([me]),
+            Launch::Configured | Launch::EtcdFlags | Launch::Embedded => founders - &BTreeSet::from([me]),
         };
         if run.found.data_id != DataId::BOOTSTRAP {
             return Ok(Self { witnesses: others(&listed), ..Self::default() });
