@@ -12,7 +12,7 @@ use crate::mvcc::bucket::BucketSlot;
 use crate::snapshot::restore::Restore;
 use crate::snapshot::{FORMAT, StoreSnapshot};
 use crate::work::{UNCOUNTED, count_request, may_be_slow};
-use crate::{Op, Payload, Read, Reply, Response, Store};
+use crate::{LeaseOp, Op, Payload, Read, Reply, Response, Store};
 
 /// For how many slots a snapshot that is pinned for a download stays in memory, unless it is replaced earlier.
 ///
@@ -83,7 +83,8 @@ impl StateMachine for Store {
     }
 
     fn is_slow(read: &Read) -> bool {
-        !read.op.reads_one_key() && !read.op.only_counts()
+        let shows_one_lease = matches!(read.op, Op::Lease(LeaseOp::Show { keys: false, .. }));
+        !read.op.reads_one_key() && !read.op.only_counts() && !shows_one_lease
     }
 
     fn is_slow_command(store: Option<&Self>, bytes: &Bytes) -> bool {

@@ -14,7 +14,7 @@ use tokio::task::yield_now;
 
 use crate::messages::{CoreRequest, NodeCall};
 use crate::reply::{NodeError, NodeReply, Responder};
-use crate::runtime::CLIENT_THREADS;
+use crate::runtime::{CLIENT_THREADS, is_client_thread};
 
 /// The maximum number of calls in a batch. The limit bounds how long the core's other work waits for a batch.
 const MAX_BATCH: usize = 256;
@@ -55,10 +55,9 @@ impl<M: StateMachine> Batcher<M> {
         batcher
     }
 
-    /// Queues a call for the next batch. If `is_alone` is true, the node has no other request to batch the call with,
-    /// so the call is passed on immediately.
-    pub(crate) fn send(&self, call: NodeCall<M>, is_alone: bool) -> Result<(), NodeError> {
-        if is_alone {
+    /// Queues a call for the next batch. A call from another thread has no turn to wait for, and is passed on at once.
+    pub(crate) fn send(&self, call: NodeCall<M>) -> Result<(), NodeError> {
+        if !is_client_thread() {
             return self.core.send(CoreRequest::Calls(vec![call])).map_err(|_| NodeError::Stopped);
         }
         self.waiting.send(call).map_err(|_| NodeError::Stopped)
@@ -70,7 +69,7 @@ pub(crate) fn answer_all<R: Send + 'static>(answers: Vec<(Responder<R>, R)>, epo
     let are_several = answers.len() > 1;
     let send =
         move || answers.into_iter().for_each(|(channel, reply)| channel.send(Ok(NodeReply { reply, epoch })));
-    if are_several {
+    if are_several && !is_client_thread() {
         CLIENT_THREADS.spawn(async move { send() });
     } else {
         send();
@@ -135,12 +134,11 @@ mod tests {
         };
         let (core, mut arrived) = unbounded_channel();
         let batcher = Batcher::start(core);
-        batcher.send(call(0), true).unwrap();
-        assert_eq!(numbers_of(arrived.try_recv().unwrap()), [0], "a call that is alone does not wait");
+        batcher.send(call(0)).unwrap();
+        assert_eq!(numbers_of(arrived.try_recv().unwrap()), [0], "a call from another thread does not wait");
         let numbers = 1..10 * MAX_BATCH;
         let sent = numbers.clone();
-        CLIENT_THREADS
-            .spawn(async move { sent.for_each(|number| batcher.send(call(number), false).unwrap()) });
+        CLIENT_THREADS.spawn(async move { sent.for_each(|number| batcher.send(call(number)).unwrap()) });
         let arrived: Vec<_> = std::iter::from_fn(|| arrived.blocking_recv()).map(numbers_of).collect();
         assert!(arrived.iter().all(|batch| batch.len() <= MAX_BATCH));
         assert_eq!(arrived.concat(), numbers.collect::<Vec<_>>());

@@ -206,7 +206,7 @@ impl<M: StateMachine> Handle<M> {
     pub(crate) async fn propose(&self, command: Bytes) -> Result<NodeReply<M::Reply>, NodeError> {
         let (reply, answer) = self.admit()?;
         let proposal = self.shared.parts.ids.propose(wall_time(), command);
-        self.shared.calls.send(ClientCall::Propose(proposal, reply), self.pending() == 1)?;
+        self.shared.calls.send(ClientCall::Propose(proposal, reply))?;
         answer.await.unwrap_or(Err(NodeError::Stopped))
     }
 
@@ -231,9 +231,7 @@ impl<M: StateMachine> Handle<M> {
     /// Reads linearizably: the read sees every write that any node acknowledged before the call.
     pub async fn read(&self, read: M::Query) -> Result<NodeReply<M::Reply>, NodeError> {
         let (reply, answer) = self.admit()?;
-        self.shared
-            .calls
-            .send(ClientCall::Read(self.shared.parts.ids.next_read(), read, reply), self.pending() == 1)?;
+        self.shared.calls.send(ClientCall::Read(self.shared.parts.ids.next_read(), read, reply))?;
         // The protocol rejects a read that gets no read point. A read that has one waits for the executor, which may
         // take forever if the node was cut off in the meantime. Slow transfers can double the protocol's timeout.
         let timeout = self.shared.config.request_timeout * 2 + READ_GRACE;

@@ -10,10 +10,15 @@ pub(crate) mod spawn;
 pub(crate) mod threads;
 pub(crate) mod transfers;
 
+use std::cell::Cell;
 use std::sync::LazyLock;
 use std::thread::available_parallelism;
 
 use tokio::runtime::{self, Runtime};
+
+thread_local! {
+    static IS_CLIENT_THREAD: Cell<bool> = const { Cell::new(false) };
+}
 
 /// The tokio runtime that serves clients.
 ///
@@ -23,10 +28,16 @@ pub static CLIENT_THREADS: LazyLock<Runtime> = LazyLock::new(|| {
     let runtime = runtime::Builder::new_multi_thread()
         .worker_threads(worker_threads())
         .thread_name("clients")
+        .on_thread_start(|| IS_CLIENT_THREAD.set(true))
         .enable_all()
         .build();
     runtime.expect("the system can start a few threads")
 });
+
+/// Whether this code runs on the [`CLIENT_THREADS`].
+pub(crate) fn is_client_thread() -> bool {
+    IS_CLIENT_THREAD.get()
+}
 
 /// The number of worker threads for each of a process's two runtimes: one for the protocol, and one for clients.
 ///

@@ -16,11 +16,12 @@ use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::Request;
 use axum::http::{HeaderMap, Uri, Version};
 use axum::response::Response;
-use consensusctl_net::read_ahead;
+use consensusctl_net::{ReadAhead, read_ahead};
 use flate2::write::GzDecoder;
 use futures_util::stream::{self, StreamExt as _};
 use http_body::{Frame, SizeHint};
 use http_body_util::{BodyExt as _, BodyStream, StreamBody};
+use hyper::rt::Executor;
 use tokio::task::JoinSet;
 use tonic::Status;
 
@@ -69,7 +70,12 @@ pub(crate) fn hold_for_call(uri: &Uri, headers: &HeaderMap, memory: &ConnectionM
 
 /// Buffers the request data that arrives while the service is not reading, and counts the buffer towards `memory`. The
 /// request fails if the buffer exceeds `max_bytes`.
-pub(crate) fn count_backlog(request: Request, max_bytes: usize, memory: &ConnectionMemory) -> Request {
+pub(crate) fn count_backlog(
+    request: Request,
+    max_bytes: usize,
+    memory: &ConnectionMemory,
+    executor: &impl Executor<ReadAhead>,
+) -> Request {
     // With HTTP/1, nothing is read until the service asks.
     if request.version() != Version::HTTP_2 || request.body().is_end_stream() {
         return request;
@@ -81,8 +87,8 @@ pub(crate) fn count_backlog(request: Request, max_bytes: usize, memory: &Connect
     };
     request.map(|body| {
         let (body, ahead) = read_ahead(tonic::body::Body::new(body), resize);
-        // A service that cannot send its responses is not polled, so this needs a task.
-        tokio::spawn(ahead);
+        // A service that cannot send its responses is not polled, so this has to run by itself.
+        executor.execute(ahead);
         Body::new(body)
     })
 }

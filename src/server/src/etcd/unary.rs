@@ -17,7 +17,7 @@ use crate::service::caller::Caller;
 
 /// A request with one response.
 pub(crate) trait UnaryCall: Message + Clone + Default + 'static {
-    type Response: Message;
+    type Response: Message + 'static;
 
     /// Executes the request for a caller.
     fn execute(

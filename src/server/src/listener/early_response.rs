@@ -18,8 +18,6 @@ use tonic::Status;
 
 use super::fast_path::RequestBody;
 use super::middleware::is_grpc;
-use crate::admission::connection_info::ConnectionInfo;
-use crate::admission::memory::hold_for_call;
 
 /// The longest time that an error response is held back while the client is still sending its request. Data that
 /// arrives meanwhile is discarded.
@@ -38,8 +36,6 @@ pub(super) async fn serve_to_the_end<F: Future<Output = Response>>(
     serve: impl FnOnce(Request<RequestBody>) -> F,
 ) -> Response {
     let (parts, body) = request.into_parts();
-    let connection = parts.extensions.get::<ConnectionInfo>();
-    let _held = connection.map(|connection| hold_for_call(&parts.uri, &parts.headers, &connection.memory));
     let body = Arc::new(Mutex::new(body));
     let frames = || {
         let body = Arc::clone(&body);

@@ -68,19 +68,29 @@ fn put_back(
     RequestBody::new(StreamBody::new(stream::iter(read).chain(BodyStream::new(rest))))
 }
 
-/// Builds the gRPC response for a successful call. The memory guards `call` and `room` are held until the response has
-/// been sent.
+/// Returns the length of `message`, and its encoding with gRPC's prefix.
+pub(crate) fn encode(message: &impl Message) -> (usize, Bytes) {
+    let length = message.encoded_len();
+    let mut data = BytesMut::with_capacity(PREFIX + length);
+    data.put_slice(&prefix(length));
+    message.encode_raw(&mut data);
+    (length, data.freeze())
+}
+
+/// Encodes a large message in a task of its own, so that the large results of one connection can use several cores.
+pub(crate) async fn encode_apart(message: impl Message + 'static) -> (usize, Bytes) {
+    tokio::spawn(async move { encode(&message) }).await.expect("the runtime outlives its connections")
+}
+
+/// Builds the gRPC response with the [encoded](encode) message `data`. The memory guards `call` and `room` are held until
+/// the response has been sent.
 pub(crate) fn respond(
-    message: &impl Message,
+    data: Bytes,
     room: Option<Room>,
     call: impl Send + Unpin + 'static,
     connection: &ConnectionInfo,
 ) -> Response {
-    let length = message.encoded_len();
-    let mut data = BytesMut::with_capacity(PREFIX + length);
-    data.put_slice(&prefix(length));
-    message.encode(&mut data).expect("the buffer has room for the message");
-    grpc_response(stream::iter([Frame::data(data.freeze()), success()]), room, call, connection)
+    grpc_response(stream::iter([Frame::data(data), success()]), room, call, connection)
 }
 
 /// Builds a gRPC response that streams one message of `length` bytes in parts. If a part is an error, the response ends

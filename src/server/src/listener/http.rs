@@ -6,16 +6,16 @@ use std::pin::pin;
 use std::time::Duration;
 
 use axum::http::Request;
-use futures_util::{Stream, StreamExt as _};
+use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 use tonic::Status;
-use tonic::codegen::Service as _;
 
+use super::calls::{Calls, Spawner};
 use super::connection::Connection;
 use super::fast_path::RequestBody;
 use super::router::PortRouter;
@@ -39,7 +39,60 @@ pub(super) async fn serve_connections(
     windows: Windows,
     mut stop: watch::Receiver<bool>,
 ) {
-    let mut builder = Builder::new(TokioExecutor::new());
+    // Each task holds a sender, so the channel closes when the last task has ended.
+    let (running, mut ended) = mpsc::channel::<()>(1);
+    loop {
+        let connection = tokio::select! {
+            Some(connection) = connections.next() => connection,
+            _ = stop.wait_for(|stop| *stop) => break,
+        };
+        tokio::spawn(serve(connection, windows, router.clone(), stop.clone(), running.clone()));
+    }
+    drop((connections, running));
+    ended.recv().await;
+}
+
+/// Serves one connection. Once `stop` is true, the connection takes no more calls.
+async fn serve(
+    connection: Connection,
+    windows: Windows,
+    router: PortRouter,
+    mut stop: watch::Receiver<bool>,
+    _running: mpsc::Sender<()>,
+) {
+    let (calls, spawner) = Calls::new();
+    let builder = builder(spawner.clone(), windows);
+    let router = router.for_connection(connection.info(), spawner);
+    let service = service_fn(move |request: Request<Incoming>| {
+        let limit = caller_timeout(request.headers());
+        let responding = router.call(request.map(RequestBody::new));
+        let responding = match limit {
+            None => responding,
+            // The caller has given up by then, but may not be able to say so.
+            Some(limit) => Box::pin(timeout(limit, responding).map(|response| {
+                response.unwrap_or_else(|_| Status::cancelled("Timeout expired").into_http())
+            })),
+        };
+        responding.map(Ok::<_, !>)
+    });
+    let mut serving = pin!(builder.serve_connection(TokioIo::new(connection), service));
+    let stopped = async { drop(stop.wait_for(|stop| *stop).await) };
+    let served = async {
+        tokio::select! {
+            result = &mut serving => result,
+            () = stopped => {
+                serving.as_mut().graceful_shutdown();
+                serving.await
+            }
+        }
+    };
+    if let Err(error) = calls.run_with(served).await {
+        tracing::debug!(%error, "a connection has failed");
+    }
+}
+
+fn builder(spawner: Spawner, windows: Windows) -> Builder<Spawner> {
+    let mut builder = Builder::new(spawner);
     builder.http1().header_read_timeout(None);
     builder
         .http2()
@@ -48,51 +101,9 @@ pub(super) async fn serve_connections(
         .initial_stream_window_size(windows.stream)
         .initial_connection_window_size(windows.connection)
         .keep_alive_interval(KEEPALIVE_INTERVAL)
+        // gRPC has no use for the date, which both ends would have to process for each call.
+        .auto_date_header(false)
         // Otherwise, a connection would end after a thousand calls that this side has reset. Floods are throttled instead.
         .max_local_error_reset_streams(None);
-    // Each task holds a sender, so the channel closes when the last task has ended.
-    let (running, mut ended) = mpsc::channel::<()>(1);
-    loop {
-        let connection = tokio::select! {
-            Some(connection) = connections.next() => connection,
-            _ = stop.wait_for(|stop| *stop) => break,
-        };
-        tokio::spawn(serve(builder.clone(), connection, router.clone(), stop.clone(), running.clone()));
-    }
-    drop((connections, running));
-    ended.recv().await;
-}
-
-/// Serves one connection. Once `stop` is true, the connection takes no more calls.
-async fn serve(
-    builder: Builder<TokioExecutor>,
-    connection: Connection,
-    router: PortRouter,
-    mut stop: watch::Receiver<bool>,
-    _running: mpsc::Sender<()>,
-) {
-    let info = connection.info();
-    let service = service_fn(move |mut request: Request<Incoming>| {
-        request.extensions_mut().insert(info.clone());
-        let limit = caller_timeout(request.headers());
-        let responding = router.clone().call(request.map(RequestBody::new));
-        async move {
-            let Some(limit) = limit else { return responding.await };
-            // The caller has given up by then, but may not be able to say so.
-            let expired = |_| Ok(Status::cancelled("Timeout expired").into_http());
-            timeout(limit, responding).await.unwrap_or_else(expired)
-        }
-    });
-    let mut serving = pin!(builder.serve_connection(TokioIo::new(connection), service));
-    let stopped = async { drop(stop.wait_for(|stop| *stop).await) };
-    let result = tokio::select! {
-        result = &mut serving => result,
-        () = stopped => {
-            serving.as_mut().graceful_shutdown();
-            serving.await
-        }
-    };
-    if let Err(error) = result {
-        tracing::debug!(%error, "a connection has failed");
-    }
+    builder
 }

@@ -16,13 +16,14 @@ use axum::http::{Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use consensusctl_client::proto::CLUSTER;
 use consensusctl_core::transport::Subject;
-use consensusctl_net::tls::ClientPolicy;
+use consensusctl_net::tls::{ClientPolicy, PeerIdentity};
 use futures_util::stream::poll_fn;
 use http_body::{Body as _, Frame};
 use http_body_util::{BodyExt as _, StreamBody};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
+use super::calls::Spawner;
 use crate::admission::connection_info::ConnectionInfo;
 use crate::admission::cpu_offload::serve_offloaded;
 use crate::admission::memory::{count_backlog, count_link, count_request, count_response};
@@ -73,7 +74,7 @@ pub(crate) struct PortPolicy {
 
 impl PortPolicy {
     /// Checks who sends a request and to whom. Returns the response if the request is refused.
-    pub(crate) fn refusal<B>(self, request: &Request<B>) -> Option<Response> {
+    pub(crate) fn refusal<B>(self, request: &Request<B>, caller: &PeerIdentity) -> Option<Response> {
         let Self { cluster_id, clients, offers } = self;
         if !is_from_here(request.headers()) {
             let text = "requests from web pages are accepted only if the page was loaded from this port, at an IP address \
@@ -86,7 +87,6 @@ impl PortPolicy {
         if let Some(meant) = meant.filter(|id| *id != cluster_id && cluster_id != 0) {
             return Some(other_cluster(cluster_id, meant).into_http());
         }
-        let ConnectionInfo { caller, .. } = request.extensions().get()?;
         let why = match (offers, request.uri().path()) {
             (Offers::Metrics, path) if path != "/metrics" => {
                 "this port serves only /metrics, /health, /livez, /readyz and /version"
@@ -108,17 +108,17 @@ impl PortPolicy {
 /// service which connection the request came from.
 ///
 /// The path decides whether the body is measured as gRPC or as JSON. The content type is not trusted for that.
-pub(crate) async fn serve_admitted<F>(
+pub(super) async fn serve_admitted<F>(
     service: Arc<SharedService>,
+    connection: ConnectionInfo,
+    spawner: Spawner,
     mut request: Request,
     serve: impl FnOnce(Request) -> F,
 ) -> Response
 where
     F: Future<Output = Response> + Send + 'static,
 {
-    let Some(connection) = request.extensions().get::<ConnectionInfo>().cloned() else {
-        return serve(request).await;
-    };
+    request.extensions_mut().insert(connection.clone());
     // The library looks for this type when it is asked for the caller's address.
     request.extensions_mut().insert(connection.caller.addresses.clone());
     request.extensions_mut().insert(connection.caller.clone());
@@ -128,7 +128,7 @@ where
     // The transport limits the backlog of its lanes.
     let is_lane = is_for_peers && !request.uri().path().starts_with(LINK_SERVICE);
     if !is_lane {
-        request = count_backlog(request, BACKLOG_MESSAGES * max_bytes, &connection.memory);
+        request = count_backlog(request, BACKLOG_MESSAGES * max_bytes, &connection.memory, &spawner);
     }
     if is_for_peers && matches!(connection.caller.subject(), Some(Subject::Node(_))) {
         return count_link(request, &connection.memory, serve).await;

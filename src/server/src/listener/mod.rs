@@ -1,5 +1,6 @@
 //! Serves ports: accepts connections, does their TLS handshakes, and routes their requests to the services.
 
+mod calls;
 mod connection;
 mod early_response;
 mod fast_path;

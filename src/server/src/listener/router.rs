@@ -1,9 +1,7 @@
 //! [`PortRouter`]: passes the requests of a port to the fast path, or through the middleware to their services.
 
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::task::{Context, Poll};
 
 use axum::Router;
 use axum::body::Body;
@@ -13,14 +11,15 @@ use axum::response::Response;
 use consensusctl_client::proto::pb::etcdserverpb as pb;
 use consensusctl_net::tls::ClientPolicy;
 use futures_util::FutureExt as _;
-use prost::Message;
-use tonic::codegen::Service;
+use futures_util::future::BoxFuture;
+use tonic::codegen::Service as _;
 use tonic::metadata::MetadataMap;
 use tonic::service::Routes;
 use tonic::{Code, Status};
 
+use super::calls::Spawner;
 use super::early_response::{may_be_discarded, serve_to_the_end};
-use super::fast_path::{RequestBody, read_message, respond, respond_in_parts};
+use super::fast_path::{RequestBody, encode, encode_apart, read_message, respond, respond_in_parts};
 use super::middleware::{
     Offers, PortPolicy, as_in_etcd, is_answer, is_plain_grpc, not_served, serve_admitted, supervise,
 };
@@ -36,7 +35,7 @@ use crate::etcd::unary::UnaryCall;
 use crate::service::SharedService;
 use crate::service::availability::needs_of;
 
-type Responding = Pin<Box<dyn Future<Output = Result<Response, !>> + Send>>;
+type Responding = BoxFuture<'static, Response>;
 
 /// All services of a port. Cheap to clone.
 #[derive(Clone)]
@@ -83,32 +82,57 @@ impl PortRouter {
         }))
     }
 
+    /// The router for the requests of one `connection`, whose calls `spawner` runs.
+    pub(super) fn for_connection(
+        self,
+        connection: ConnectionInfo,
+        spawner: Spawner,
+    ) -> Arc<ConnectionRouter> {
+        Arc::new(ConnectionRouter { port: self.0, connection, spawner })
+    }
+}
+
+/// A port's services, and the connection whose requests they serve.
+pub(super) struct ConnectionRouter {
+    port: Arc<Services>,
+    connection: ConnectionInfo,
+    spawner: Spawner,
+}
+
+impl ConnectionRouter {
+    /// Serves a request.
+    pub(super) fn call(self: &Arc<Self>, request: Request<RequestBody>) -> Responding {
+        let router = Arc::clone(self);
+        if !may_be_discarded(&request) {
+            return router.dispatch(request);
+        }
+        let held = hold_for_call(request.uri(), request.headers(), &self.connection.memory);
+        Box::pin(async move {
+            let _held = held;
+            serve_to_the_end(request, |request| router.dispatch(request)).await
+        })
+    }
+
     /// Passes a request to its handler, unless this port's policy refuses it.
     ///
     /// A plain gRPC call that is a [`UnaryCall`] takes a fast path that bypasses the general router.
-    fn dispatch(&self, request: Request<RequestBody>) -> Responding {
-        if let Some(refusal) = self.0.policy.refusal(&request) {
-            return Box::pin(std::future::ready(Ok(refusal)));
+    fn dispatch(self: Arc<Self>, request: Request<RequestBody>) -> Responding {
+        if let Some(refusal) = self.port.policy.refusal(&request, &self.connection.caller) {
+            return Box::pin(std::future::ready(refusal));
         }
         let path = request.uri().path();
         if !is_plain_grpc(&request) {
             return self.route(request);
         }
         match path.strip_prefix("/etcdserverpb.") {
-            Some("KV/Put") => Box::pin(self.clone().take_fast_path::<pb::PutRequest>(request)),
-            Some("KV/Range") => Box::pin(self.clone().take_fast_path::<pb::RangeRequest>(request)),
-            Some("KV/Txn") => Box::pin(self.clone().take_fast_path::<pb::TxnRequest>(request)),
-            Some("KV/DeleteRange") => {
-                Box::pin(self.clone().take_fast_path::<pb::DeleteRangeRequest>(request))
-            }
-            Some("Lease/LeaseGrant") => {
-                Box::pin(self.clone().take_fast_path::<pb::LeaseGrantRequest>(request))
-            }
-            Some("Lease/LeaseRevoke") => {
-                Box::pin(self.clone().take_fast_path::<pb::LeaseRevokeRequest>(request))
-            }
+            Some("KV/Put") => Box::pin(self.take_fast_path::<pb::PutRequest>(request)),
+            Some("KV/Range") => Box::pin(self.take_fast_path::<pb::RangeRequest>(request)),
+            Some("KV/Txn") => Box::pin(self.take_fast_path::<pb::TxnRequest>(request)),
+            Some("KV/DeleteRange") => Box::pin(self.take_fast_path::<pb::DeleteRangeRequest>(request)),
+            Some("Lease/LeaseGrant") => Box::pin(self.take_fast_path::<pb::LeaseGrantRequest>(request)),
+            Some("Lease/LeaseRevoke") => Box::pin(self.take_fast_path::<pb::LeaseRevokeRequest>(request)),
             Some("Lease/LeaseTimeToLive") => {
-                Box::pin(self.clone().take_fast_path::<pb::LeaseTimeToLiveRequest>(request))
+                Box::pin(self.take_fast_path::<pb::LeaseTimeToLiveRequest>(request))
             }
             _ => self.route(request),
         }
@@ -116,17 +140,22 @@ impl PortRouter {
 
     /// Serves a request through the middleware and the gRPC library, instead of the fast path.
     fn route(&self, request: Request<RequestBody>) -> Responding {
-        let mut router = self.0.router.clone();
+        let Self { port, connection, spawner } = self;
+        let mut router = port.router.clone();
         let serve = move |request: Request<Body>| router.call(request).map(|Ok(response)| response);
-        Box::pin(serve_admitted(Arc::clone(&self.0.service), request.map(Body::new), serve).map(Ok))
+        Box::pin(serve_admitted(
+            Arc::clone(&port.service),
+            connection.clone(),
+            spawner.clone(),
+            request.map(Body::new),
+            serve,
+        ))
     }
 
     /// Takes the [fast path](super::fast_path) if the call allows it.
-    async fn take_fast_path<C: UnaryCall>(self, request: Request<RequestBody>) -> Result<Response, !> {
+    async fn take_fast_path<C: UnaryCall>(self: Arc<Self>, request: Request<RequestBody>) -> Response {
         let (mut parts, body) = request.into_parts();
-        let Some(connection) = parts.extensions.get::<ConnectionInfo>() else {
-            return self.route(Request::from_parts(parts, body)).await;
-        };
+        let connection = &self.connection;
         let mut held = hold_for_call(&parts.uri, &parts.headers, &connection.memory);
         let call = match read_message::<C>(body, &mut held).await {
             Ok(call) => call,
@@ -135,7 +164,7 @@ impl PortRouter {
                 return self.route(Request::from_parts(parts, body)).await;
             }
         };
-        let service = &self.0.service;
+        let service = &self.port.service;
         let counted =
             service.activity.calls.begin(parts.uri.path()).expect("the methods of etcd are counted");
         counted.method.received_bytes.fetch_add(call.encoded_len() as u64, Relaxed);
@@ -144,7 +173,7 @@ impl PortRouter {
             && let Err(refusal) = Box::pin(service.availability.admit(needs, &parts.headers)).await
         {
             counted.end(refusal.code());
-            return Ok(refuse(refusal, connection));
+            return refuse(refusal, connection);
         }
         let metadata = MetadataMap::from_headers(std::mem::take(&mut parts.headers));
         let room_slot = RoomSlot::default();
@@ -155,7 +184,9 @@ impl PortRouter {
         let room = room_slot.take();
         let response = match (answer, range) {
             (Ok(response), _) => {
-                Ok((response.encoded_len(), respond(&response, room, (held, permit), connection)))
+                let (length, data) =
+                    if room.is_some() { Box::pin(encode_apart(response)).await } else { encode(&response) };
+                Ok((length, respond(data, room, (held, permit), connection)))
             }
             (Err(status), Some(range)) if needs_pages(&status, &metadata) => {
                 drop(room);
@@ -171,7 +202,7 @@ impl PortRouter {
         };
         counted.method.sent_bytes.fetch_add(response.as_ref().map_or(0, |(bytes, _)| *bytes as u64), Relaxed);
         counted.end(response.as_ref().map_or_else(Status::code, |_| Code::Ok));
-        Ok(response.map_or_else(|status| refuse(status, connection), |(_, response)| response))
+        response.map_or_else(|status| refuse(status, connection), |(_, response)| response)
     }
 }
 
@@ -181,23 +212,4 @@ fn refuse(status: Status, connection: &ConnectionInfo) -> Response {
         connection.throttle.on_answer();
     }
     response
-}
-
-impl Service<Request<RequestBody>> for PortRouter {
-    type Response = Response;
-    type Error = !;
-    type Future = Responding;
-
-    fn poll_ready(&mut self, _context: &mut Context<'_>) -> Poll<Result<(), !>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: Request<RequestBody>) -> Responding {
-        if !may_be_discarded(&request) {
-            return self.dispatch(request);
-        }
-        let router = self.clone();
-        let serve = move |request| router.dispatch(request).map(|Ok(response)| response);
-        Box::pin(serve_to_the_end(request, serve).map(Ok))
-    }
 }

@@ -106,19 +106,16 @@ impl WatchService {
         }
         let holder = StreamHolder::new(self.service.flow(&caller).await?);
         let permit = self.service.admission.streams.watches.take(&holder)?;
+        let expires = self.service.end_of_streams(&caller).await?;
         let subscription = Subscription::start(&self.service.upstream).await?;
-        let session = WatchSession {
+        let session = Box::new(WatchSession {
             stream: WatchLoop::new(WatchLimits::default(), &subscription.look().0),
             header: self.service.upstream.reports.stream_header(),
             subscription,
             holder: holder.clone(),
             permits: BTreeMap::new(),
             requests: select_all([requests]),
-            signals: signals(
-                self.service.settings.watch_progress(),
-                self.stopped.clone(),
-                self.service.end_of_streams(&caller).await?,
-            ),
+            signals: signals(self.service.settings.watch_progress(), self.stopped.clone(), expires),
             past: JoinSet::new(),
             unsent: UnsentChanges::default(),
             large_revision: None,
@@ -129,11 +126,9 @@ impl WatchService {
             caller,
             waiting: None,
             _permit: permit,
-        };
+        });
         // The connection's own task runs the session, which saves waking another one for each change.
-        Ok(holder.serve(unfold(Box::new(session), |mut session| async {
-            Some((session.next_part().await, session))
-        })))
+        Ok(holder.serve(unfold(session, |mut session| async { Some((session.next_part().await, session)) })))
     }
 }
 
