@@ -8,17 +8,29 @@ use tokio::net::TcpStream;
 
 use super::rig::{TIMEOUT, client, http, kv, put, start};
 
-/// The type of HTTP/2's `HEADERS` frame.
+/// The flag of a stream's last frame.
+const END_STREAM: u8 = 1;
+
+/// The type of HTTP/2's `DATA` frame.
+const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const SETTINGS: u8 = 4;
 const WINDOW_UPDATE: u8 = 8;
 
-fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {
-    [&[0, 0, payload.len() as u8, kind, flags, 0, 0, 0, stream], payload].concat()
+fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+    [&[0, 0, payload.len() as u8, kind, flags][..], &stream.to_be_bytes(), payload].concat()
 }
 
 /// A call, in HTTP/2 as Go clients write it.
 fn call(stream: u8, path: &str, authority: &str, message: &[u8]) -> Vec<u8> {
+    [headers(stream.into(), path, authority), data(END_STREAM, stream.into(), message)].concat()
+}
+
+fn data(flags: u8, stream: u32, message: &[u8]) -> Vec<u8> {
+    frame(DATA, flags, stream, &[&[0, 0, 0, 0, message.len() as u8], message].concat())
+}
+
+fn headers(stream: u32, path: &str, authority: &str) -> Vec<u8> {
     let text = |text: &str| [&[text.len() as u8], text.as_bytes()].concat();
     // POST, http, the path, the authority, and the content type.
     let block = [
@@ -29,8 +41,7 @@ fn call(stream: u8, path: &str, authority: &str, message: &[u8]) -> Vec<u8> {
         vec![0x0f, 0x10],
         text("application/grpc"),
     ];
-    let body = [&[0, 0, 0, 0, message.len() as u8], message].concat();
-    [frame(HEADERS, 4, stream, &block.concat()), frame(0, 1, stream, &body)].concat()
+    frame(HEADERS, 4, stream, &block.concat())
 }
 
 async fn connect(address: &str, settings: &[u8], calls: &[u8]) -> TcpStream {
@@ -50,6 +61,32 @@ async fn next_frame(stream: &mut TcpStream) -> (u8, u8) {
         if head[8] != 0 && head[3] != WINDOW_UPDATE {
             return (head[3], head[8]);
         }
+    }
+}
+
+#[tokio::test]
+async fn thousands_of_small_calls_at_once_are_all_answered() {
+    const CALLS: u32 = 4000;
+    let node = start(false).await;
+    // One method takes the fast path, and the other does not.
+    for path in ["/etcdserverpb.KV/Put", "/etcdserverpb.Lease/LeaseLeases"] {
+        let on_key = [0x0a, 1, b'k'];
+        let window = frame(WINDOW_UPDATE, 0, 0, &(1_u32 << 24).to_be_bytes());
+        let mut stream = connect(&node.address, &[], &[window, call(1, path, "a", &on_key)].concat()).await;
+        // A connection without an answer would be read slowly anyway.
+        for kind in [HEADERS, DATA, HEADERS] {
+            assert_eq!(next_frame(&mut stream).await, (kind, 1));
+        }
+        // As Rust's clients do, end each request with a frame of its own.
+        let unary =
+            |id| [headers(id, path, "a"), data(0, id, &on_key), frame(DATA, END_STREAM, id, &[])].concat();
+        let calls: Vec<u8> = (1..=CALLS).flat_map(|number| unary(2 * number + 1)).collect();
+        stream.write_all(&calls).await.unwrap();
+        let mut answers = 0;
+        for _ in 0..3 * CALLS {
+            answers += u32::from(next_frame(&mut stream).await.0 == DATA);
+        }
+        assert_eq!(answers, CALLS, "{path}");
     }
 }
 

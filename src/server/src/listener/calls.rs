@@ -6,14 +6,40 @@
 
 use std::future::poll_fn;
 use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, OptionFuture};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::coop::unconstrained;
 
+/// After how many bytes a connection stops reading for this turn. They can contain hundreds of frames, which take 0.1 to
+/// 0.2 ms to process.
+pub(super) const TURN_BYTES: usize = 4 << 10;
+
 type Call = BoxFuture<'static, ()>;
+
+/// How many bytes a connection has read in its current turn. Clones share the count.
+///
+/// A read that merely yields would not end a turn, because the HTTP/2 library reads again for each call that it accepts.
+#[derive(Clone, Default)]
+pub(super) struct Turn(Arc<AtomicUsize>);
+
+impl Turn {
+    pub(super) fn on_read(&self, bytes: usize) {
+        self.0.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    pub(super) fn has_read_enough(&self) -> bool {
+        self.0.load(Ordering::Relaxed) >= TURN_BYTES
+    }
+
+    fn begin(&self) {
+        self.0.store(0, Ordering::Relaxed);
+    }
+}
 
 /// Adds calls to a connection. Their number is limited by that of the connection's streams. Cheap to clone.
 #[derive(Clone)]
@@ -29,7 +55,8 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Spawner
 /// The calls of one connection. Dropping this value cancels them.
 pub(super) struct Calls {
     added: UnboundedReceiver<Call>,
-    running: FuturesUnordered<Call>,
+    /// The calls, in the order in which they have become ready. `None` marks the end of a round.
+    running: FuturesUnordered<OptionFuture<Call>>,
 }
 
 impl Calls {
@@ -42,10 +69,11 @@ impl Calls {
     ///
     /// Tokio's budget would end a turn after 128 calls, and leave the frames of the others unread. Instead, the connection
     /// limits how much it reads in a turn, and admission limits how many calls can be answered at once.
-    pub(super) async fn run_with<T>(mut self, connection: impl Future<Output = T>) -> T {
+    pub(super) async fn run_with<T>(mut self, turn: &Turn, connection: impl Future<Output = T>) -> T {
         let mut connection = pin!(connection);
         unconstrained(poll_fn(|context| {
             self.advance(context);
+            turn.begin();
             let result = connection.as_mut().poll(context);
             self.advance(context);
             result
@@ -53,14 +81,16 @@ impl Calls {
         .await
     }
 
+    /// Polls each call that is ready, and those that these calls add.
     fn advance(&mut self, context: &mut Context<'_>) {
         loop {
-            while let Poll::Ready(Some(())) = self.running.poll_next_unpin(context) {}
-            let before = self.running.len();
             while let Poll::Ready(Some(call)) = self.added.poll_recv(context) {
-                self.running.push(call);
+                self.running.push(Some(call).into());
             }
-            if self.running.len() == before {
+            self.running.push(None.into());
+            // The set also returns `Pending` with calls left, as soon as two of them have woken themselves.
+            while self.running.poll_next_unpin(context) != Poll::Ready(Some(None)) {}
+            if self.added.is_empty() {
                 return;
             }
         }
@@ -69,9 +99,6 @@ impl Calls {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-    use std::sync::atomic::{AtomicUsize, Ordering};
-
     use hyper::rt::Executor as _;
     use tokio::sync::oneshot;
 
@@ -94,14 +121,18 @@ mod tests {
                 let taken = Arc::clone(&taken);
                 spawner.execute(async move {
                     taken.fetch_add(body.await.unwrap(), Ordering::Relaxed);
-                    std::future::pending::<()>().await;
+                    poll_fn(|context| {
+                        context.waker().wake_by_ref();
+                        Poll::<()>::Pending
+                    })
+                    .await;
                 });
             }
             arrived += CALLS_PER_TURN;
             context.waker().wake_by_ref();
             Poll::Pending
         });
-        calls.run_with(connection).await;
+        calls.run_with(&Turn::default(), connection).await;
         assert_eq!(Arc::strong_count(&taken), 1, "the calls end with their connection");
     }
 }

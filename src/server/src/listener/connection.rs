@@ -12,6 +12,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
 use tonic::transport::server::Connected as _;
 
+use super::calls::{TURN_BYTES, Turn};
 use super::h2_authority::AuthorityRewriter;
 use crate::admission::connection_info::ConnectionInfo;
 use crate::admission::connection_slots::{ConnectionSlot, HeldMemory};
@@ -46,17 +47,10 @@ pub(crate) struct Connection {
     rewriter: AuthorityRewriter,
     /// A future that completes when the connection must be closed; `None` once it has completed.
     cut: Option<Wakeup>,
-    /// How many bytes were read since the task last yielded.
-    read_since_yield: usize,
+    turn: Turn,
 }
 
 type Wakeup = Pin<Box<dyn Future<Output = ()> + Send + Sync>>;
-
-/// How many bytes a connection's task reads before it yields to other tasks.
-///
-/// This many bytes can contain hundreds of frames, which take 0.1 to 0.2 ms to process. Tokio's own cooperative
-/// scheduling would let the task run a thousand times as long.
-const YIELD_BYTES: usize = 4 << 10;
 
 impl Connection {
     /// Wraps `stream` so that it pauses with `gate` and closes on `shutdown`.
@@ -88,17 +82,17 @@ impl Connection {
             buffered,
             rewriter: AuthorityRewriter::default(),
             cut,
-            read_since_yield: 0,
+            turn: Turn::default(),
         }
     }
 
     /// Reads the bytes that have arrived. While the connection is new, and therefore throttled, reads at most
-    /// [`YIELD_BYTES`].
+    /// [`TURN_BYTES`].
     fn poll_bytes(&mut self, context: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if !self.slot.throttle().is_new() {
             return self.rewriter.poll_read(self.stream.get_mut(), context, buf);
         }
-        let mut part = ReadBuf::new(buf.initialize_unfilled_to(buf.remaining().min(YIELD_BYTES)));
+        let mut part = ReadBuf::new(buf.initialize_unfilled_to(buf.remaining().min(TURN_BYTES)));
         ready!(self.rewriter.poll_read(self.stream.get_mut(), context, &mut part))?;
         let bytes = part.filled().len();
         buf.advance(bytes);
@@ -109,7 +103,7 @@ impl Connection {
     ///
     /// A connection from a cluster member is delayed only if the member exceeds its rate limit for calls.
     fn note_read(&mut self, bytes: usize) {
-        self.read_since_yield += bytes;
+        self.turn.on_read(bytes);
         self.slot.record_activity();
         let frames = self.rewriter.take_frames();
         if !self.rewriter.is_http2() {
@@ -196,8 +190,7 @@ impl AsyncRead for Connection {
         if self.poll_gate(context).is_pending() || self.poll_delay(context)?.is_pending() {
             return self.poll_cut(context).map(Err);
         }
-        if self.read_since_yield >= YIELD_BYTES {
-            self.read_since_yield = 0;
+        if self.turn.has_read_enough() {
             context.waker().wake_by_ref();
             return self.poll_cut(context).map(Err);
         }
@@ -205,7 +198,6 @@ impl AsyncRead for Connection {
         match self.poll_bytes(context, buf) {
             Poll::Pending => {
                 self.slot.throttle().on_drained();
-                self.read_since_yield = 0;
                 self.poll_cut(context).map(Err)
             }
             ready @ Poll::Ready(_) => {
@@ -251,6 +243,11 @@ impl AsyncWrite for Connection {
 }
 
 impl Connection {
+    /// The connection's current turn. The connection reads little until somebody begins the next one.
+    pub(super) fn turn(&self) -> Turn {
+        self.turn.clone()
+    }
+
     /// What the services may know about this connection.
     pub(crate) fn info(&self) -> ConnectionInfo {
         let caller = self.stream.get_ref().connect_info();

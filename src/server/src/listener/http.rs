@@ -61,6 +61,7 @@ async fn serve(
     _running: mpsc::Sender<()>,
 ) {
     let (calls, spawner) = Calls::new();
+    let turn = connection.turn();
     let builder = builder(spawner.clone(), windows);
     let router = router.for_connection(connection.info(), spawner);
     let service = service_fn(move |request: Request<Incoming>| {
@@ -86,7 +87,7 @@ async fn serve(
             }
         }
     };
-    if let Err(error) = calls.run_with(served).await {
+    if let Err(error) = calls.run_with(&turn, served).await {
         tracing::debug!(%error, "a connection has failed");
     }
 }
