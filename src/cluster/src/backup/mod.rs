@@ -175,7 +175,7 @@ fn refuse_imported_passwords(backup: &Backup<Store>, config: &ClusterConfig) -> 
 /// version.
 ///
 /// `supervised` is the cluster's directory if a supervisor ran the cluster. It is used to find the rollback markers, in
-/// which nodes record their durable log positions.
+/// which nodes record their durable log positions. The result is `None` if every list of revocations is damaged, too.
 pub fn salvage(
     config: &ClusterConfig,
     supervised: Option<&ClusterDir>,
@@ -188,16 +188,16 @@ pub fn salvage(
         marker: supervised.map_or_default(|cluster| cluster.node_marker(id)),
         key: config.member(id).and_then(|member| member.public_key),
     };
-    let mut survivors = Vec::new();
-    let mut reports = Vec::new();
-    for node in dirs.iter().map(survivor) {
-        match read_revocations(&RealDisk, &node.dir) {
-            Ok(entries) => {
-                reports.push(Revocations::from_entries(&entries));
-                survivors.push(node);
-            }
-            Err(error) => report(node.id, Err(error.into())),
+    let survivors: Vec<_> = dirs.iter().map(survivor).collect();
+    let lists = dirs.iter().map(|(id, dir)| (*id, read_revocations(&RealDisk, dir)));
+    let (intact, damaged): (Vec<_>, Vec<_>) = lists.partition(|(_, list)| list.is_ok());
+    let reports: Vec<_> =
+        intact.into_iter().flat_map(|(_, list)| list).map(|list| Revocations::from_entries(&list)).collect();
+    if reports.is_empty() {
+        for (id, error) in damaged.into_iter().filter_map(|(id, list)| Some((id, list.err()?))) {
+            report(id, Err(error.into()));
         }
+        return None;
     }
     let is_older = dirs.values().any(|dir| older_owner(&RealDisk, dir).is_some());
     let mut found = match config.entry().earlier_version {

@@ -2,15 +2,17 @@
 //!
 //! The connection is the unit of a batch. In one turn it reads what has arrived, advances all calls that can advance, and
 //! writes their answers together. It reads again only after its calls have taken their frames. That is the backpressure
-//! which the HTTP/2 library needs, because it closes a connection that has a few thousand unread frames.
+//! which the HTTP/2 library needs, because it closes a connection that has a few thousand unread frames. The streams
+//! of the protocol are the exception: they have readers of their own.
 
 use std::future::poll_fn;
+use std::panic::AssertUnwindSafe;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 
-use futures_util::future::{BoxFuture, OptionFuture};
+use futures_util::future::{BoxFuture, FutureExt as _, OptionFuture};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::coop::unconstrained;
@@ -47,8 +49,8 @@ pub(super) struct Spawner(UnboundedSender<Call>);
 
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Spawner {
     fn execute(&self, call: F) {
-        // If the connection has ended, so has the call.
-        let _ = self.0.send(Box::pin(call));
+        // A panic ends only its call. If the connection has ended, so has the call.
+        let _ = self.0.send(Box::pin(AssertUnwindSafe(call).catch_unwind().map(drop)));
     }
 }
 
@@ -75,6 +77,7 @@ impl Calls {
             self.advance(context);
             turn.begin();
             let result = connection.as_mut().poll(context);
+            // This also covers a call that was woken behind the first round's end, before the set had this task's waker.
             self.advance(context);
             result
         }))

@@ -18,6 +18,7 @@ use crate::admission::connection_info::ConnectionInfo;
 use crate::admission::connection_slots::HeldMemory;
 use crate::admission::memory::{MAX_UNAUTHENTICATED_BYTES, count_response};
 use crate::admission::result_queue::Room;
+use crate::api::errors::stopped;
 use crate::api::frames::{PREFIX, failure, prefix, response_of, success};
 
 /// The body of a request, as the gRPC library passes it on.
@@ -77,9 +78,14 @@ pub(crate) fn encode(message: &impl Message) -> (usize, Bytes) {
     (length, data.freeze())
 }
 
-/// Encodes a large message in a task of its own, so that the large results of one connection can use several cores.
-pub(crate) async fn encode_apart(message: impl Message + 'static) -> (usize, Bytes) {
-    tokio::spawn(async move { encode(&message) }).await.expect("the runtime outlives its connections")
+/// Encodes a large message in a task of its own, so that the large results of one connection can use several cores. The
+/// message keeps its `room` meanwhile, even if the call is cancelled.
+pub(crate) async fn encode_apart(
+    message: impl Message + 'static,
+    room: Option<Room>,
+) -> Result<((usize, Bytes), Option<Room>), Status> {
+    // The task fails only if the runtime is shutting down.
+    tokio::spawn(async move { (encode(&message), room) }).await.map_err(|_| stopped())
 }
 
 /// Builds the gRPC response with the [encoded](encode) message `data`. The memory guards `call` and `room` are held until

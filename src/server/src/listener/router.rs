@@ -184,9 +184,12 @@ impl ConnectionRouter {
         let room = room_slot.take();
         let response = match (answer, range) {
             (Ok(response), _) => {
-                let (length, data) =
-                    if room.is_some() { Box::pin(encode_apart(response)).await } else { encode(&response) };
-                Ok((length, respond(data, room, (held, permit), connection)))
+                let encoded = match room {
+                    Some(_) => encode_apart(response, room).await,
+                    None => Ok((encode(&response), None)),
+                };
+                encoded
+                    .map(|((length, data), room)| (length, respond(data, room, (held, permit), connection)))
             }
             (Err(status), Some(range)) if needs_pages(&status, &metadata) => {
                 drop(room);
