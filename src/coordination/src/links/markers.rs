@@ -104,8 +104,7 @@ pub struct Markers {
     /// The node's own last recorded durable position. It is stored outside the data directory, so that it can reveal a
     /// rollback of that directory.
     pub own: Option<RollbackMarker>,
-    /// Whether a node that is behind its `own` marker [asks the voters](Handshake::compare_with_own), instead of giving up
-    /// its vote at once.
+    /// Whether a node that is behind its `own` marker asks the other voters, instead of giving up its vote at once.
     pub asks_voters: bool,
     /// The markers in the file `peers` in the node's data directory.
     pub of_peers: PeerMarkers,
