@@ -53,7 +53,7 @@ pub struct NodeOptions {
     pub listen: Option<String>,
     /// A file on another volume in which the node records its durable position. With this file, the node notices by
     /// itself if its directory is replaced by an older copy. The default is a file below `$XDG_STATE_HOME/consensusctl`
-    /// or `~/.local/state/consensusctl`.
+    /// or `~/.local/state/consensusctl`. Only that default lets all members return to older copies together.
     pub rollback_marker: Option<PathBuf>,
     /// How long a call waits for a quorum. The default is five seconds. A [`Client`](crate::Client) gives up after twenty
     /// seconds, so with fifteen or more, one node without a quorum can use up a client's whole call.
@@ -396,6 +396,13 @@ impl Starter {
             ("snapshot_log_bytes", snapshot_log_bytes),
             ("keep_log_bytes", MAX_KEPT_LOG_BYTES.min(snapshot_log_bytes / 2)),
         ];
+        let (launch, marker) = if let Some(named) = &self.options.rollback_marker {
+            // A marker that the user has named is binding, as that of `consensusctl node` is.
+            (node::Launch::Configured, Some(named.clone()))
+        } else {
+            let state = node::default_state_dir().ok();
+            (node::Launch::Embedded, state.and_then(|state| node::default_marker(&state, cluster.id, *id)))
+        };
         NodeConfig {
             id: *id,
             cluster_name: "embedded".to_owned(),
@@ -409,12 +416,8 @@ impl Starter {
             keys: self.identity.keys(),
             data_dir: self.dir.join(DATA),
             create: is_new.then_some(data_id),
-            launch: node::Launch::Embedded,
-            marker: self
-                .options
-                .rollback_marker
-                .clone()
-                .or_else(|| node::default_marker(&node::default_state_dir().ok()?, cluster.id, *id)),
+            launch,
+            marker,
             laboratory: false,
             record_events: false,
             request_timeout: self.options.request_timeout,

@@ -145,3 +145,22 @@ async fn older_copies_of_some_raft_members_lose_no_command() {
 async fn older_copies_of_some_pbft_members_lose_no_command() {
     only_all_members_can_go_back(Protocol::Pbft, 4).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_named_marker_keeps_even_a_sole_member_from_serving_an_older_copy() {
+    let [hosts, copies] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let (_cluster, nodes) = found(Protocol::Raft, 1, hosts.path()).await;
+    stop(nodes).await;
+    copy(hosts.path(), copies.path(), [1]);
+    let open_with_marker = async || {
+        let mut options = NodeOptions::default();
+        options.rollback_marker = Some(hosts.path().join("marker"));
+        Node::<Flag>::open(hosts.path().join("1"), options).await.unwrap()
+    };
+    let node = open_with_marker().await;
+    while node.execute(&()).await.is_err() {}
+    node.stop().await;
+
+    copy(copies.path(), hosts.path(), [1]);
+    assert!(open_with_marker().await.query(&()).await.is_err(), "it serves the older copy");
+}
