@@ -11,7 +11,7 @@ use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{free_ports, host_folder};
 use consensusctl_core::{CommitPoint, NodeId};
 use consensusctl_kv::RangeRequest;
-use consensusctl_wal::{Identity, PeerMarkers, RealDisk, RollbackMarker};
+use consensusctl_wal::{Identity, OwnMarker, PeerMarkers, RealDisk, RollbackMarker};
 
 use crate::support::{CommandOutput, Lab, Mode, Node, Running, eventually};
 
@@ -342,7 +342,7 @@ fn a_node_whose_clock_was_ahead_writes_again_after_it_has_lost_its_data() {
     let incarnation = 4_102_444_800_000;
     hosts.nodes.remove(&3);
     fs::remove_dir_all(hosts.path(3, "data")).unwrap();
-    RollbackMarker { incarnation, ..RollbackMarker::default() }
+    OwnMarker::from(RollbackMarker { incarnation, ..RollbackMarker::default() })
         .write(&RealDisk, &marker, &hosts.owner(3))
         .unwrap();
     hosts.start(3, &["--join", "--marker", marker.to_str().unwrap()]);

@@ -138,6 +138,8 @@ pub fn node_config(config: &ClusterConfig, start: NodeStart) -> Result<ServerCon
             None => Launch::Configured,
         },
         marker: start.marker,
+        // etcd's users restore a cluster by copying its directories back.
+        allows_joint_restore: etcd.is_some(),
         laboratory: start.laboratory,
         record_events: config.record_events,
         request_timeout: config.request_timeout,

@@ -46,7 +46,7 @@
 //! | [`QuorumCalls`], [`Incarnations`] | what a client with a key sends, in which incarnation, and which members it trusts |
 //! | [`ReadAgreement`], [`WatchAgreement`] | which ranges and changes such a client accepts |
 //! | [`AssembledNode`] | how a node starts, from its disk and its settings |
-//! | [`Founding`] | whether an empty node may found a cluster |
+//! | [`Founding`] | whether an empty node may found a cluster, and an older copy go on |
 //! | [`AddressBook`], [`MemberTracker`], [`Removals`] | whom a node calls, whom it cuts off, and when it ends because it was removed |
 //! | [`LinkMonitor`] | how well a node hears a peer; it only reports, and the simulator does not run it |
 //! | [`Handshake`], [`Markers`], [`MarkerKeeper`], [`Commits`] | whom a node accepts, and whether its own data is an older copy |

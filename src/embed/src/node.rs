@@ -396,13 +396,8 @@ impl Starter {
             ("snapshot_log_bytes", snapshot_log_bytes),
             ("keep_log_bytes", MAX_KEPT_LOG_BYTES.min(snapshot_log_bytes / 2)),
         ];
-        let (launch, marker) = if let Some(named) = &self.options.rollback_marker {
-            // A marker that the user has named is binding, as that of `consensusctl node` is.
-            (node::Launch::Configured, Some(named.clone()))
-        } else {
-            let state = node::default_state_dir().ok();
-            (node::Launch::Embedded, state.and_then(|state| node::default_marker(&state, cluster.id, *id)))
-        };
+        let named_marker = self.options.rollback_marker.clone();
+        let default_marker = || node::default_marker(&node::default_state_dir().ok()?, cluster.id, *id);
         NodeConfig {
             id: *id,
             cluster_name: "embedded".to_owned(),
@@ -416,8 +411,10 @@ impl Starter {
             keys: self.identity.keys(),
             data_dir: self.dir.join(DATA),
             create: is_new.then_some(data_id),
-            launch,
-            marker,
+            launch: node::Launch::Configured,
+            // Copies of the directories are the only backup that the library has.
+            allows_joint_restore: named_marker.is_none(),
+            marker: named_marker.or_else(default_marker),
             laboratory: false,
             record_events: false,
             request_timeout: self.options.request_timeout,

@@ -12,7 +12,7 @@ use consensusctl_core::{
     NodeId, Protocol, PublicKey, Remains, Salvaged, SnapshotMeta, State, StateMachine, TrustedCluster,
 };
 use consensusctl_wal::{
-    Disk, Identity, IncarnationStart, PeerMarkers, Readable, RollbackMarker, WalError, is_spent,
+    Disk, Identity, IncarnationStart, OwnMarker, PeerMarkers, Readable, RollbackMarker, WalError, is_spent,
     read_as_far_as_possible,
 };
 
@@ -157,7 +157,7 @@ fn read<P: Protocol, M: StateMachine>(
     empty: M,
 ) -> Result<Remnant<M>, OpenError> {
     let found = read_as_far_as_possible(disk, &node.dir)?;
-    let marker = RollbackMarker::read(disk, &node.marker, &found.identity).ok().flatten();
+    let marker = OwnMarker::read(disk, &node.marker, &found.identity).ok().flatten().map(|own| own.reached);
     let intact = node.intact_id(disk, &found, marker);
     let Readable { identity: owner, snapshot: reader, records, damage, .. } = found;
     let snapshot = reader.as_ref().map(|reader| reader.meta().clone());

@@ -67,6 +67,8 @@ pub struct NodeConfig {
     /// The path of the rollback marker: a file outside the data directory that records how far the log is durable. With
     /// this file, the node notices if its directory is replaced by an older copy.
     pub marker: Option<PathBuf>,
+    /// Whether the marker names the node's peers as witnesses, so that all members can go back to older copies together.
+    pub allows_joint_restore: bool,
     /// Whether faults may be injected into this node.
     pub laboratory: bool,
     /// Whether to record [events](crate::Handle::events).
@@ -125,6 +127,7 @@ impl NodeConfig {
                 create: Some(DataId::BOOTSTRAP),
                 launch: Launch::Supervised,
                 marker: None,
+                allows_joint_restore: false,
                 laboratory: false,
                 record_events: true,
                 request_timeout: DEFAULT_REQUEST_TIMEOUT,

@@ -313,13 +313,8 @@ impl<M: StateMachine> Handle<M> {
         let ApplyProgress { applied, configuration } = parts.state.progress.borrow().clone();
         status.replica.applied = digest.map_or(applied, |(at, _)| at).0;
         let why = &mut status.replica.why;
-        let awaited = parts.handshake.with(|handshake, _| handshake.founding().awaited());
-        if !awaited.is_empty() {
-            let awaited = joined(&awaited);
-            why.insert(
-                0,
-                format!("a new cluster waits for all its founders, and these are missing: {awaited}"),
-            );
+        if let Some(reason) = parts.handshake.with(|handshake, _| handshake.founding().wait_reason()) {
+            why.insert(0, reason);
         }
         let blocked = parts.links.blocked();
         if !blocked.is_empty() {

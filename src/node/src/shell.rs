@@ -18,7 +18,7 @@ use consensusctl_net::transport::{
     self, Acceptor, BadAddress, Gate, InboxSender, LinkFaults, LinkSetup, Links, SharedHandshake,
 };
 use consensusctl_telemetry::{LifecycleFact, Recorder, Terms};
-use consensusctl_wal::{DiskFault, DiskFaults, GuardedDisk, Identity, RollbackMarker, Scrubber, WalOptions};
+use consensusctl_wal::{DiskFault, DiskFaults, GuardedDisk, Identity, OwnMarker, Scrubber, WalOptions};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc as async_mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
@@ -126,7 +126,7 @@ impl<M: StateMachine> Node<M> {
         let disk = DiskFaults::default();
         disk.set(config.disk_fault);
         let owner = Identity { cluster_id: config.cluster_id, node: config.id, protocol: P::NAME.to_owned() };
-        let own_file = OwnMarkerFile::new(config.marker.clone(), owner.clone());
+        let own_file = OwnMarkerFile::new(&config, owner.clone());
         let guarded = GuardedDisk::new(config.data_dir.clone(), owner);
         let quarantine = Arc::new(Quarantine::new(guarded.clone()));
         let options = options::<P>(&config)?;
@@ -408,7 +408,7 @@ fn host_setup(
     config: &NodeConfig,
     disk: &GuardedDisk,
     faults: &DiskFaults,
-    own_marker: Option<RollbackMarker>,
+    own_marker: Option<OwnMarker>,
 ) -> Result<HostSetup, StartError> {
     let member = config.member().ok_or(StartError::NotAMember(config.id))?;
     Ok(HostSetup {

@@ -32,20 +32,11 @@ fn absolute(variable: &str) -> Result<PathBuf, String> {
 
 /// Returns the rollback marker for a node that is given none: a file in the state directory `state`.
 ///
-/// `cluster` must tell the node's cluster from all others on this host, as a random id does. Returns `None` if there
-/// is no marker yet, and the state directory cannot be written, as in many containers.
+/// Returns `None` if there is no marker yet, and the state directory cannot be written, as in many containers.
 pub fn default_marker(state: &Path, cluster: u64, node: NodeId) -> Option<PathBuf> {
     let folder = state.join(MARKERS);
     let marker = folder.join(format!("node-{node}-of-{cluster:016x}"));
     let is_writable = DirBuilder::new().recursive(true).mode(0o700).create(&folder).is_ok()
         && access(&folder, AccessFlags::W_OK).is_ok();
-    if is_writable || marker.exists() {
-        return Some(marker);
-    }
-    tracing::warn!(
-        "cannot write to {}, so only its peers can tell this node that its data is an older copy: point XDG_STATE_HOME \
-         at a writable volume",
-        folder.display()
-    );
-    None
+    (is_writable || marker.exists()).then_some(marker)
 }

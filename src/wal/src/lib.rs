@@ -78,7 +78,7 @@ pub use defect::Defect;
 pub use directory::peer_markers::{PeerMarkers, SignedMarker};
 pub use directory::results_file::ResultsFile;
 pub use directory::revocations::{read_revocations, write_revocations};
-pub use directory::rollback_marker::{IncarnationStart, Lineage, RollbackMarker};
+pub use directory::rollback_marker::{IncarnationStart, Lineage, OwnMarker, RollbackMarker};
 pub use directory::small_file::final_name;
 pub use directory::spent_key::{is_spent, mark_spent};
 pub use directory::{DataDir, RESULTS, RUNS, holds_data, read_identity};

@@ -96,6 +96,7 @@ pub(super) async fn start_for(clients: ClientPolicy, others: &[(u64, &str)], lab
         data_dir: data.path().join("node"),
         create: Some(DataId::BOOTSTRAP),
         launch: consensusctl_node::Launch::Supervised,
+        allows_joint_restore: false,
         replaced_cluster: None,
         marker: None,
         laboratory,

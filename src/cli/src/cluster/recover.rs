@@ -198,7 +198,7 @@ fn search(
             Ok(data) => context.out.note(&describe(config, data)),
             Err(error) => context.out.warn(&format!("the data of node {id} cannot be used: {error}")),
         });
-    });
+    })?;
     // A node that has lost its disk starts with an empty directory.
     best.filter(|data| data.last.1.0 > 0).ok_or_else(|| {
         let backup = "if there is a backup, start a new cluster from it with `backup restore`";

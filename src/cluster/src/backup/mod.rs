@@ -12,8 +12,9 @@ use std::io::{self, BufReader, Read, Seek};
 use std::path::{Path, PathBuf};
 
 use bump::RevisionBump;
+use bytes::Bytes;
 use consensusctl_core::{BootstrapMember, Keys, NodeId, TrustedCheckpoint, TrustedCluster};
-use consensusctl_engine::{Backup, Salvage, SalvageReport, Survivor};
+use consensusctl_engine::{Backup, BackupOrigin, Salvage, SalvageReport, Survivor};
 use consensusctl_kv::{Store, StoredPassword, version_0_2};
 use consensusctl_net::tls::Revocations;
 use consensusctl_node::wall_time;
@@ -175,13 +176,13 @@ fn refuse_imported_passwords(backup: &Backup<Store>, config: &ClusterConfig) -> 
 /// version.
 ///
 /// `supervised` is the cluster's directory if a supervisor ran the cluster. It is used to find the rollback markers, in
-/// which nodes record their durable log positions. The result is `None` if every list of revocations is damaged, too.
+/// which nodes record their durable log positions. The result is `None` if no directory can be used.
 pub fn salvage(
     config: &ClusterConfig,
     supervised: Option<&ClusterDir>,
     dirs: &BTreeMap<NodeId, PathBuf>,
     report: SalvageReport<'_, Store>,
-) -> Option<Salvage<Store>> {
+) -> Result<Option<Salvage<Store>>> {
     let survivor = |(&id, dir): (&NodeId, &PathBuf)| Survivor {
         id,
         dir: dir.clone(),
@@ -189,27 +190,29 @@ pub fn salvage(
         key: config.member(id).and_then(|member| member.public_key),
     };
     let survivors: Vec<_> = dirs.iter().map(survivor).collect();
-    let lists = dirs.iter().map(|(id, dir)| (*id, read_revocations(&RealDisk, dir)));
-    let (intact, damaged): (Vec<_>, Vec<_>) = lists.partition(|(_, list)| list.is_ok());
-    let reports: Vec<_> =
-        intact.into_iter().flat_map(|(_, list)| list).map(|list| Revocations::from_entries(&list)).collect();
-    if reports.is_empty() {
-        for (id, error) in damaged.into_iter().filter_map(|(id, list)| Some((id, list.err()?))) {
-            report(id, Err(error.into()));
-        }
-        return None;
-    }
+    let revocations = all_revocations(dirs)?;
     let is_older = dirs.values().any(|dir| older_owner(&RealDisk, dir).is_some());
-    let mut found = match config.entry().earlier_version {
+    let found = match config.entry().earlier_version {
         Some(version) if is_older => {
             (version.salvage)(&survivors, &latest_members(config), report, &config.bootstrap())
         }
         _ => (config.entry().salvage)(&survivors, &trusted_cluster(config), report),
-    }?;
-    // With fewer directories, the state itself is the word of possible liars.
-    let votes = reports.len().min(config.entry().adversaries(config.members.len()) + 1);
-    found.origin.revocations = Revocations::agreed(&reports, votes).report().entries;
-    Some(found)
+    };
+    Ok(found.map(|found| Salvage { origin: BackupOrigin { revocations, ..found.origin }, ..found }))
+}
+
+/// The certificates that any of the data directories `dirs` lists as revoked. Under BFT, too, one directory suffices:
+/// the others that knew of a revocation may be lost, and a certificate that a liar has listed can be issued again.
+fn all_revocations(dirs: &BTreeMap<NodeId, PathBuf>) -> Result<Bytes> {
+    let mut all = Revocations::default();
+    for dir in dirs.values().filter(|dir| dir.read_dir().is_ok()) {
+        let list = read_revocations(&RealDisk, dir).map_err(|error| {
+            Error::failed(format!("a revoked certificate might get in again: {error}"))
+                .hint("remove that file, and revoke the certificates again after the restore")
+        })?;
+        all.merge(&Revocations::from_entries(&list));
+    }
+    Ok(all.report().entries)
 }
 
 /// Trusts the members that the operator's file lists, without a proof that leads to them from the bootstrap members.

@@ -8,7 +8,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use consensusctl_core::{NodeId, Sha256, SuggestedCommand};
+use consensusctl_core::{NodeId, SuggestedCommand};
 use consensusctl_node::{Objection, wall_time};
 use consensusctl_server::Handle;
 use consensusctl_server::etcd_snapshot::RestoredCluster;
@@ -98,13 +98,6 @@ impl EtcdDir {
     /// The directory with the node's log and snapshots.
     pub(super) fn node(&self) -> PathBuf {
         self.path.join(CURRENT).join(NODE)
-    }
-
-    /// A number that tells the cluster in this directory from others with the same flags, and so with the same id.
-    pub(super) fn key_of(&self, identity: &Identity) -> u64 {
-        let path = self.path.canonicalize().unwrap_or_else(|_| self.path.clone());
-        let place = Sha256::digest(path.as_os_str().as_encoded_bytes());
-        identity.cluster_id ^ place.0.first_chunk().copied().map_or(0, u64::from_be_bytes)
     }
 
     /// The file with the names and URLs of the members.

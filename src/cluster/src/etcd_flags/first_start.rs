@@ -327,7 +327,7 @@ impl EtcdFlags {
             if let Err(error) = salvaged {
                 problem = error.to_string();
             }
-        });
+        })?;
         let is_alone = |found: &Salvage<Store>| found.configuration.ids().eq([owner.node]);
         if let Some(identity) =
             identity.filter(|_| found.as_ref().is_some_and(|it| is_alone(it) && it.incomplete.is_none()))

@@ -102,7 +102,7 @@ impl EtcdFlags {
             id: identity.id,
             data_dir: dir.node(),
             create: create.map(|id| id.0),
-            marker: state.and_then(|state| default_marker(state.path(), dir.key_of(&identity), identity.id)),
+            marker: state.and_then(|state| default_marker(state.path(), identity.cluster_id, identity.id)),
             ..NodeStart::default()
         };
         Ok(EtcdNode { config, start, lock: dir.lock })

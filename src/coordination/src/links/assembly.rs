@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use consensusctl_core::{DataId, FaultModel, FullProtocol, NodeId, Protocol, StateMachine};
 use consensusctl_engine::{EngineConfig, LogLoop, OpenError, Opened, RequestIds, open};
-use consensusctl_wal::{Disk, IncarnationStart, PeerMarkers, RollbackMarker, restored_from};
+use consensusctl_wal::{Disk, IncarnationStart, OwnMarker, PeerMarkers, restored_from};
 
 use super::founding::{Evidence, FoundersChanged, Founding, Launch};
 use super::handshake::{Handshake, HandshakeSetup};
@@ -20,7 +20,7 @@ pub struct HostSetup {
     /// The disk for the rollback markers. A real node bypasses injected disk faults here.
     pub marker_disk: Arc<dyn Disk>,
     /// The rollback marker that was found outside the data directory, if any.
-    pub own_marker: Option<RollbackMarker>,
+    pub own_marker: Option<OwnMarker>,
     /// The lowest id that the data directory gets if the directory turns out to be an older copy.
     pub new_data_id: DataId,
     /// The members according to the cluster file.
@@ -87,17 +87,15 @@ pub fn assemble<P: FullProtocol, M: StateMachine>(
 
     // If this file is damaged or has another owner, the directory cannot be opened.
     let of_peers = PeerMarkers::read(&*host.marker_disk, &dir).unwrap_or_default();
-    // A copy from before the founder had any peers has nobody to ask.
-    let has_peers = founders.len() > 1 || !of_peers.of.is_empty();
-    let asks_voters = host.launch.allows_joint_rollback() && has_peers;
-    let mut found = Markers { own: host.own_marker, asks_voters, of_peers };
+    let mut found = Markers { own: host.own_marker, of_peers };
     let opened = open(host.disk, found.inform(config, host.new_data_id), empty)?;
 
     let replica = opened.sequencer.protocol();
     let run = IncarnationStart::new(&opened.data_dir, opened.recovery.last_lsn);
     let is_bootstrap_member = run.found.data_id == DataId::BOOTSTRAP;
     let restored = restored_from(&*host.marker_disk, &dir).map_err(OpenError::from)?;
-    let founding = Founding::decide(Evidence {
+    found.of_peers.runs.begin(&run);
+    let founding = Founding::decide(&Evidence {
         me,
         launch: host.launch,
         listed: founders,
@@ -105,10 +103,10 @@ pub fn assemble<P: FullProtocol, M: StateMachine>(
         run: &run,
         is_restored: restored.is_some(),
         markers: &found.of_peers,
+        own_marker: found.own.as_ref(),
     })?;
     found.of_peers.founders = founding.proven_founders();
     let setup = HandshakeSetup {
-        launch: host.launch,
         cluster_id,
         key,
         run,
@@ -120,11 +118,8 @@ pub fn assemble<P: FullProtocol, M: StateMachine>(
         shared_options: shared_options.into_iter().map(|(name, value)| (name.to_owned(), value)).collect(),
         founding,
     };
-    let (mut handshake, commits) = found.begin(setup, replica.commit_history());
-    if let Some(marker) = found.own.filter(|_| asks_voters) {
-        let members = replica.configuration();
-        handshake.compare_with_own(&marker, members.ids().filter(|id| *id != me && members.is_voter(*id)));
-    }
+    let handshake = Handshake::new(setup, found.of_peers.clone());
+    let commits = Commits::resume(&found.of_peers, replica.commit_history());
     let markers = MarkerKeeper {
         disk: host.marker_disk,
         dir,

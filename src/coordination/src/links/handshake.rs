@@ -7,8 +7,7 @@
 //!    handshake message returns the sender's marker for the receiver. If no incarnation of the receiver's data
 //!    directory got that far, the directory is an older copy, and the receiver refuses all links. Under BFT, the
 //!    receiver believes only what it has signed itself. A peer records an incarnation only after it has passed this
-//!    check, so a lost answer never makes the peer forget the evidence. A node that suspects its own directory opens no
-//!    link until it has passed this check with every voter: see [`Handshake::compare_with_own`].
+//!    check, so a lost answer never makes the peer forget the evidence.
 //! 3. **Two processes as one member**, for example after a data directory was copied. Each would make promises that the
 //!    other does not know of. The process that was started earlier is refused for as long as the other process is
 //!    heard. After that, the earlier process is an older copy.
@@ -16,8 +15,8 @@
 //!    node that is not above what a peer remembers of an earlier incarnation refuses all links, and starts again above
 //!    it.
 //! 5. **One initial state.** Bootstrap members must all have started empty, or all with the same backup.
-//! 6. **A founder without proof.** An empty directory may be a lost one, so the node opens no link until it has the proof
-//!    that [`Founding`] demands. For the sake of that proof, a node opens no link to a founder before it has stored a
+//! 6. **A node without proof.** An empty directory or an older copy may have forgotten promises, so the node opens no link
+//!    until it has the proof that [`Founding`] demands. For the sake of that proof, a node opens no link to a founder before it has stored a
 //!    marker of that founder. A peer that remembers a proven founder from before its proof belongs to another cluster with
 //!    the same id, and is refused.
 //! 7. **Shared options.** The nodes must agree on the options that decide which messages are valid. A Byzantine replica
@@ -27,12 +26,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
-use consensusctl_core::text::joined;
 use consensusctl_core::{Lsn, NodeId, SecretKey, Time, probe};
 use consensusctl_telemetry::WireVersions;
 use consensusctl_wal::{IncarnationStart, PeerMarkers, RollbackMarker, SignedMarker};
 
-use super::founding::{Founding, Launch};
+use super::founding::Founding;
 
 /// How long a handshake counts as recent. Peers repeat the handshake several times within this period, so a process
 /// that is silent for longer has probably ended.
@@ -101,8 +99,6 @@ pub struct HandshakeSetup {
     pub address: String,
     /// What the node must prove before it takes part in the protocol.
     pub founding: Founding,
-    /// Where the settings of the node come from.
-    pub launch: Launch,
     /// The protocol options that must be equal on all nodes. See
     /// [`OptionRules::shared_options`](consensusctl_core::OptionRules::shared_options).
     pub shared_options: BTreeMap<String, u64>,
@@ -122,8 +118,6 @@ pub struct Handshake {
     /// A rollback marker records how far a node's durable log had got, so that an older copy of its data can be
     /// detected.
     stored: BTreeSet<NodeId>,
-    /// The voters that have yet to confirm the node's data: see [`compare_with_own`](Self::compare_with_own).
-    unconfirmed: BTreeSet<NodeId>,
 }
 
 #[derive(Debug)]
@@ -167,25 +161,7 @@ impl Handshake {
         let stored = of.keys().copied().collect();
         let founders = setup.founding.proven_founders();
         let markers = PeerMarkers { of, runs, founders, ..PeerMarkers::default() };
-        Self {
-            setup,
-            durable: Lsn::ZERO,
-            markers,
-            processes: BTreeMap::new(),
-            witness: None,
-            stored,
-            unconfirmed: BTreeSet::new(),
-        }
-    }
-
-    /// If the data directory is behind the node's own `marker`, the node opens no link until each of the other `voters`
-    /// has confirmed that it remembers no more of the node than the directory has. The whole cluster has then returned
-    /// to older copies, which is no accident.
-    pub(super) fn compare_with_own(&mut self, marker: &RollbackMarker, voters: impl Iterator<Item = NodeId>) {
-        let has_started_over = self.setup.run.is_first() || self.setup.founding.is_asking();
-        if !has_started_over && self.outdated_by(marker) == Some(Outdated::OldCopy) {
-            self.unconfirmed = voters.collect();
-        }
+        Self { setup, durable: Lsn::ZERO, markers, processes: BTreeMap::new(), witness: None, stored }
     }
 
     /// Notes that the node's log is durable up to this record.
@@ -231,30 +207,12 @@ impl Handshake {
 
     /// Returns the durable log position to report to peers, if there is one to report.
     ///
-    /// Returns `None` while the node is a [founder without proof](Founding::is_asking). Also returns `None` if the
-    /// node has lost records of what it signed. Its peers must then keep the position that they know, because the lost
-    /// data may still be restored. The same holds while the node has a [doubt](Self::doubt).
+    /// Returns `None` while the node [lacks its proof](Founding::lacks_proof). Also returns `None` if the node has lost
+    /// records of what it signed. Its peers must then keep the position that they know, because the lost data may still
+    /// be restored.
     pub fn marker(&self) -> Option<RollbackMarker> {
         let HandshakeSetup { key_is_spent, founding, run, .. } = &self.setup;
-        (!key_is_spent && !founding.is_asking() && self.unconfirmed.is_empty())
-            .then(|| run.marker(self.durable))
-    }
-
-    /// The marker to save outside the data directory. A node that has never had a peer is its whole cluster, and so saves
-    /// none if whole clusters may go back.
-    pub fn own_marker(&self) -> Option<RollbackMarker> {
-        self.marker().filter(|_| !self.setup.launch.allows_joint_rollback() || !self.markers.of.is_empty())
-    }
-
-    /// Why the node opens no link yet, if its data directory is behind its own marker.
-    pub fn doubt(&self) -> Option<String> {
-        (!self.unconfirmed.is_empty()).then(|| {
-            format!(
-                "the data directory is an older copy, so this replica does not vote until these nodes have said what \
-                 they remember of it: {}",
-                joined(&self.unconfirmed)
-            )
-        })
+        (!key_is_spent && !founding.lacks_proof()).then(|| run.marker(self.durable))
     }
 
     /// What the node has learned from handshakes and must save to disk: its peers' durable positions, and whether its
@@ -351,15 +309,15 @@ impl Handshake {
         if !self.setup.key_is_spent {
             self.verify_own_data(peer, message)?;
         }
-        // A peer that has lost its disk confirms nothing.
+        // A peer that has lost its disk is no witness of an older copy.
         if message.remembered.is_some() {
-            self.unconfirmed.remove(&peer);
+            self.setup.founding.on_remembered_as_found(peer);
         }
-        if self.setup.founding.is_asking() && !message.is_first {
+        if !message.is_first && self.setup.founding.is_asking() {
             return Err(HandshakeError::Waiting);
         }
-        if let Some(doubt) = self.doubt().filter(|_| !message.is_first) {
-            return Err(HandshakeError::Refused(doubt));
+        if let Some(reason) = self.setup.founding.wait_reason().filter(|_| !message.is_first) {
+            return Err(HandshakeError::Refused(reason));
         }
         let Some(reached) = message.reached else { return Ok(()) };
         let incarnation = reached.marker.incarnation;
@@ -451,15 +409,11 @@ impl Handshake {
     /// Returns why the node must restart, or `None` if it can continue.
     fn outdated_by(&self, last: &RollbackMarker) -> Option<Outdated> {
         let HandshakeSetup { key, run, founding, .. } = &self.setup;
-        let is_old_copy = if founding.is_asking() && !self.markers.runs.has(last.incarnation) {
-            true
-        } else if last.data_id == run.found.data_id {
-            run.lacks(last) || !self.markers.runs.includes(last)
-        } else {
-            // A key belongs to one directory, because only that knows what was signed with it.
-            key.is_some() || run.lacks(last)
-        };
-        if is_old_copy {
+        let runs = &self.markers.runs;
+        let is_before_founding = founding.is_asking() && !runs.has(last.incarnation);
+        // A key belongs to one directory, because only that knows what was signed with it.
+        let shares_key = key.is_some() && last.data_id != run.found.data_id;
+        if is_before_founding || shares_key || runs.misses(run, last) {
             return Some(Outdated::OldCopy);
         }
         (last.incarnation >= run.incarnation).then_some(Outdated::Superseded)

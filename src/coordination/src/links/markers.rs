@@ -12,9 +12,7 @@ use consensusctl_core::{
     CommitHistory, Committed, DataId, DisasterRecovery, Index, NodeId, Protocol, WallTime, probe,
 };
 use consensusctl_engine::EngineConfig;
-use consensusctl_wal::{PeerMarkers, RollbackMarker};
-
-use super::handshake::{Handshake, HandshakeSetup};
+use consensusctl_wal::{OwnMarker, PeerMarkers, RollbackMarker};
 
 /// The minimum number of incarnation numbers to skip when a node starts with a clock that is behind. The actual number
 /// is random, up to twice this value.
@@ -46,6 +44,11 @@ pub struct Commits {
 }
 
 impl Commits {
+    /// Continues the record in `saved`. `history` is that of the recovered replica.
+    pub(super) fn resume(saved: &PeerMarkers, history: CommitHistory) -> Self {
+        Self { history, answered: saved.answered, lost: saved.lost, ..Self::default() }
+    }
+
     /// Records the commit progress of node `me` when it passes the committed `slots` to its state machine.
     pub fn on_commit<P: DisasterRecovery>(
         &mut self,
@@ -103,9 +106,7 @@ impl Commits {
 pub struct Markers {
     /// The node's own last recorded durable position. It is stored outside the data directory, so that it can reveal a
     /// rollback of that directory.
-    pub own: Option<RollbackMarker>,
-    /// Whether a node that is behind its `own` marker asks the other voters, instead of giving up its vote at once.
-    pub asks_voters: bool,
+    pub own: Option<OwnMarker>,
     /// The markers in the file `peers` in the node's data directory.
     pub of_peers: PeerMarkers,
 }
@@ -123,31 +124,20 @@ impl Markers {
             0
         };
         let floor = floor.map(|seen| seen.saturating_add(unseen));
-        let own = self.own.map(|marker| marker.incarnation);
+        let own = self.own.as_ref().map(|own| own.reached.incarnation);
         let floor = own.max(floor).unwrap_or_default().min(DataId::MAX_INCARNATION);
         probe!("a node starts with a clock that is behind its last incarnation", if config.started.0 < floor);
+        // A marker with witnesses is left to `Founding`.
+        let binding = self.own.as_ref().filter(|own| own.witnesses.is_none()).map(|own| own.reached);
         EngineConfig {
             create: config.create.map(|id| if id == DataId::BOOTSTRAP { id } else { id.above(floor) }),
-            known: RollbackMarker::furthest(self.own.filter(|_| !self.asks_voters), &self.of_peers)
+            known: RollbackMarker::furthest(binding, &self.of_peers)
                 .map(|known| (known, new_id.above(floor))),
             set_aside: old_copy.filter(|_| set_aside),
             committed: self.of_peers.committed.clone(),
             started: config.started.max(WallTime(floor + 1)),
             ..config
         }
-    }
-
-    /// Records a new start of the node, and returns its handshake state and its commit tracker. `history` is that
-    /// of the recovered replica.
-    ///
-    /// [`of_peers`](Self::of_peers) must be saved to disk before the handshake is used.
-    pub fn begin(&mut self, setup: HandshakeSetup, history: CommitHistory) -> (Handshake, Commits) {
-        self.of_peers.runs.begin(&setup.run);
-        let PeerMarkers { answered, lost, .. } = self.of_peers;
-        (
-            Handshake::new(setup, self.of_peers.clone()),
-            Commits { history, answered, lost, ..Commits::default() },
-        )
     }
 
     /// Checks whether the client table refuses this node's commands because it has seen a higher incarnation.
@@ -195,8 +185,7 @@ mod tests {
     fn the_next_incarnation_keeps_what_is_not_reported_yet() {
         let of_peers =
             PeerMarkers { answered: Some((8, Index(4))), lost: Some(Index(3)), ..PeerMarkers::default() };
-        let (_, commits) = Markers { of_peers: of_peers.clone(), ..Markers::default() }
-            .begin(HandshakeSetup::default(), CommitHistory::default());
+        let commits = Commits::resume(&of_peers, CommitHistory::default());
         assert_eq!(commits.add_to(PeerMarkers::default(), 9), of_peers);
     }
 
@@ -214,7 +203,7 @@ mod tests {
             Committed::new(Index(index), Epoch(1), vec![proposal])
         });
         for (history, lost) in [(CommitHistory::default(), None), (history(), Some(Index(3)))] {
-            let (_, mut commits) = Markers::default().begin(HandshakeSetup::default(), history.clone());
+            let mut commits = Commits::resume(&PeerMarkers::default(), history.clone());
             assert_eq!(commits.add_to(PeerMarkers::default(), 9).committed, history);
             commits.on_commit((NodeId(1), 9), &Toy, &slots);
             assert_eq!(exposed(&commits), (lost.is_some(), lost));

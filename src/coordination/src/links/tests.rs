@@ -99,24 +99,6 @@ fn a_node_that_comes_back_with_less_finds_out() {
 }
 
 #[test]
-fn a_node_that_is_behind_its_marker_opens_no_link_before_every_voter_has_answered() {
-    let now = Time::ZERO;
-    let third = NodeId(3);
-    let own = RollbackMarker { data_id: DataId::BOOTSTRAP, incarnation: 25, last_lsn: Lsn(60) };
-    for (found, is_old) in [((20, 50), false), ((20, 49), true)] {
-        let mut node = run(None, DataId::BOOTSTRAP, found, 30);
-        node.compare_with_own(&own, [WITNESS, third].into_iter());
-        let mut wiped = run(None, DataId::BOOTSTRAP, (0, 0), 10);
-        assert!(greet(&mut node, &mut wiped, now).unwrap_err().to_string().ends_with("of it: 2, 3"));
-        assert_eq!(node.own_marker(), None, "the node must not overwrite the evidence");
-
-        let informed = witness(None, now).greeting(NODE, now, true);
-        assert_eq!(node.verify(third, "c", &informed, now).is_err(), is_old);
-        assert_eq!(greet(&mut node, &mut witness(None, now), now).is_err(), is_old);
-    }
-}
-
-#[test]
 fn a_copy_that_has_written_more_than_the_original_finds_out_after_any_restarts() {
     let now = Time::ZERO;
     // Each incarnation, and the last record that it found.
@@ -281,7 +263,7 @@ fn a_founder_that_was_restored_does_not_confirm_an_empty_one() {
     restored.setup.first_state = Some("ab".to_owned());
     let refusal = node.verify(WITNESS, "b", &restored.greeting(NODE, Time::ZERO, true), Time::ZERO);
     assert!(matches!(refusal, Err(HandshakeError::Refused(_))), "{refusal:?}");
-    assert_eq!(node.founding().awaited(), [WITNESS, NodeId(3)]);
+    assert!(node.founding().wait_reason().unwrap().ends_with("missing: 2, 3"));
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use consensusctl_core::testing::SingleNode;
 use consensusctl_core::{NoOptions, Scheme, SecretKey, TrustedCluster};
-use consensusctl_wal::{Identity, RollbackMarker, mark_spent};
+use consensusctl_wal::{Identity, OwnMarker, RollbackMarker, mark_spent};
 
 use super::*;
 
@@ -43,7 +43,7 @@ fn a_salvaged_state_is_complete_only_if_its_node_has_forgotten_nothing() {
         replica.settle();
         let last_lsn = Lsn(replica.stages.sequencer.durable().0 + lost_records);
         let marker = RollbackMarker { data_id: DataId::BOOTSTRAP, incarnation: 1, last_lsn };
-        marker.write(&disk, &node.marker, &owner).unwrap();
+        OwnMarker::from(marker).write(&disk, &node.marker, &owner).unwrap();
         if is_spent {
             mark_spent(&disk, &node.dir, &owner, &key().public()).unwrap();
         }

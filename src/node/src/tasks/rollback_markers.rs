@@ -10,15 +10,16 @@ use consensusctl_coordination::{Commits, Handshake, MarkerKeeper, Markers};
 use consensusctl_core::{Lsn, NodeId, StateMachine};
 use consensusctl_net::transport::SharedHandshake;
 use consensusctl_telemetry::StorageFault;
-use consensusctl_wal::{Identity, RealDisk, RollbackMarker, WalError};
+use consensusctl_wal::{Identity, OwnMarker, RealDisk, WalError};
 use tokio::sync::watch;
 
+use crate::config::NodeConfig;
 use crate::failure::NodeFailure;
 use crate::handle::Handle;
 use crate::runtime::counters::NodeCounters;
 use crate::runtime::quarantine::{Quarantine, storage_fault};
 
-/// How often a sole founder looks whether it may run its protocol.
+/// How often a sole voter looks whether it may run its protocol.
 const FOUNDING_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A message that ends the thread that writes the rollback markers, and says why.
@@ -68,13 +69,17 @@ pub(crate) async fn watch_incarnation<M: StateMachine>(node: Handle<M>, markers:
 
 /// Waits until the node [may run](consensusctl_coordination::Founding::may_run) its protocol. Calls queue up meanwhile.
 pub(crate) async fn await_founding(handshake: Arc<SharedHandshake>, marker: Option<PathBuf>) {
-    if handshake.with(|it, _| it.founding().is_asking()) {
+    let founding = handshake.with(|it, _| it.founding().clone());
+    if founding.is_asking() {
         tracing::info!("has no data, and founds a cluster once its peers have shown that none exists");
-    }
-    if let Some((doubt, marker)) = handshake.with(|it, _| it.doubt()).zip(marker) {
+    } else if let Some((reason, marker)) = founding.wait_reason().zip(marker) {
         let marker = marker.display();
         tracing::warn!(
-            "{doubt}. To go on without them and give up later writes, stop the node and remove {marker}"
+            "{reason}. To go on without them and give up later writes, stop the node and remove {marker}"
+        );
+    } else if founding.is_older_copy() {
+        tracing::warn!(
+            "goes on with an older copy of its data, and has no peer that could have the later writes"
         );
     }
     while !handshake.with(|it, _| it.founding().may_run()) {
@@ -102,26 +107,34 @@ pub(crate) struct OwnMarkerFile {
     /// Where the file is; `None` if the node has no such file.
     path: Option<PathBuf>,
     owner: Identity,
+    names_witnesses: bool,
     /// Publishes the storage fault, if any, from the last attempt to write the file.
     pub(crate) fault: watch::Sender<Option<StorageFault>>,
 }
 
 impl OwnMarkerFile {
-    pub(crate) fn new(path: Option<PathBuf>, owner: Identity) -> Self {
-        Self { path, owner, fault: watch::Sender::default() }
+    pub(crate) fn new(config: &NodeConfig, owner: Identity) -> Self {
+        let path = config.marker.clone();
+        Self { path, owner, names_witnesses: config.allows_joint_restore, fault: watch::Sender::default() }
     }
 
-    pub(crate) fn read(&self) -> Result<Option<RollbackMarker>, WalError> {
-        self.path.as_ref().map_or(Ok(None), |path| RollbackMarker::read(&RealDisk, path, &self.owner))
+    pub(crate) fn read(&self) -> Result<Option<OwnMarker>, WalError> {
+        self.path.as_ref().map_or(Ok(None), |path| OwnMarker::read(&RealDisk, path, &self.owner))
+    }
+
+    /// What the file should hold now. The witnesses are all peers that the node has met.
+    fn current(&self, handshake: &Handshake) -> Option<OwnMarker> {
+        let witnesses = self.names_witnesses.then(|| handshake.remembered().of.keys().copied().collect());
+        Some(OwnMarker { reached: handshake.marker()?, witnesses })
     }
 
     /// Writes the marker, unless the file is up to date.
     ///
     /// A missing or damaged file is replaced. Fails if the file belongs to another node.
-    fn write(&self, marker: Option<RollbackMarker>) -> Result<(), WalError> {
+    fn write(&self, marker: Option<OwnMarker>) -> Result<(), WalError> {
         let Some((path, marker)) = self.path.as_ref().zip(marker) else { return Ok(()) };
         match self.read() {
-            Ok(found) if found == Some(marker) => Ok(()),
+            Ok(Some(found)) if found == marker => Ok(()),
             Ok(_) | Err(WalError::DamagedMarker { .. }) => marker.write(&RealDisk, path, &self.owner),
             Err(error) => Err(error),
         }
@@ -140,7 +153,7 @@ pub(crate) fn run_markers(
     quarantine: &Quarantine,
     end: &Receiver<ToMarkers>,
 ) -> Result<(), NodeFailure> {
-    let write_own = || own_file.write(handshake.with(|it, _| it.own_marker()));
+    let write_own = || own_file.write(handshake.with(|it, _| own_file.current(it)));
     let current = |keeper: &MarkerKeeper| handshake.with(|it, _| keeper.current(it, &commits.lock()));
     let reason = loop {
         own_file.fault.send_replace(write_own().err().as_ref().and_then(storage_fault));

@@ -21,7 +21,7 @@ use consensusctl_kv::Store;
 use consensusctl_kv::version_0_2::{LeaseLimit, replay, restore};
 use consensusctl_server::registry::EarlierVersion;
 use consensusctl_wal::{
-    Format, Readable, RealDisk, RollbackMarker, SnapshotReader, WalError, read_identity, read_in_format,
+    Format, OwnMarker, Readable, RealDisk, SnapshotReader, WalError, read_identity, read_in_format,
     small_file_owner,
 };
 use records::{ConvertLog, ConvertedLog};
@@ -58,7 +58,7 @@ fn read<P: ConvertLog>(
     let found = read_in_format(&RealDisk, &dir, FORMAT)?;
     // Early supervisors called the rollback marker an anchor.
     let markers = [node.marker.clone(), node.marker.with_extension("anchor")];
-    let marker = markers.iter().find_map(|path| RollbackMarker::read_any(&RealDisk, path).ok().flatten());
+    let marker = markers.iter().find_map(|path| Some(OwnMarker::read_any(&RealDisk, path).ok()??.reached));
     let intact = node.intact_id(&RealDisk, &found, marker);
     let Readable { identity: owner, snapshot: reader, records, damage, .. } = found;
     let saved = reader.as_ref().map(|reader| reader.meta().clone());

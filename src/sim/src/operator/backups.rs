@@ -15,7 +15,7 @@ use consensusctl_core::{
 use consensusctl_engine::{self as engine, Backup, BackupOrigin, EngineConfig, Survivor};
 use consensusctl_scenario::FaultKind;
 use consensusctl_telemetry::LifecycleFact;
-use consensusctl_wal::{Crash, Disk as _, FaultyDisk, Identity, OpenMode};
+use consensusctl_wal::{Crash, Disk as _, FaultyDisk, Identity, OpenMode, OwnMarker};
 
 use super::recovery_choice::{Candidate, check_choice};
 use crate::invariants::reference::{check_digests, check_partial_transfer};
@@ -213,7 +213,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 let marker = dir.with_extension("marker");
                 if let Some(known) = node.storage.known() {
                     let owner = Identity { cluster_id: CLUSTER_ID, node: id, protocol: P::NAME.to_owned() };
-                    known.write(&disk, &marker, &owner).expect("the disk for copies has no faults");
+                    OwnMarker::from(known)
+                        .write(&disk, &marker, &owner)
+                        .expect("the disk for copies has no faults");
                 }
                 survivors.push(Survivor { id, marker, dir, key: self.key_of(id) });
             }

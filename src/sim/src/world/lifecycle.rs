@@ -9,7 +9,7 @@ use consensusctl_core::simulation::{CheckResult, Fingerprint, InvariantChecker a
 use consensusctl_core::{CommitHistory, Configuration, FaultModel, NodeId, probe};
 use consensusctl_engine::{EngineConfig, ExecutorWork, OpenError};
 use consensusctl_telemetry::{FoundOnDisk, LifecycleFact};
-use consensusctl_wal::{Crash, Disk as _, RollbackMarker, WalError, WalOptions};
+use consensusctl_wal::{Crash, Disk as _, OwnMarker, RollbackMarker, WalError, WalOptions};
 
 use super::event::{AttemptResult, SimEvent, StageStep};
 use super::links::address_of;
@@ -44,7 +44,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         // The whole host may have been rolled back, if a peer can tell.
         let witness =
             self.witness_against(n).filter(|_| self.handover.chance(whole_host_per_mille(P::FAULT_MODEL)));
-        self.nodes[n].storage.marker.take_if(|_| witness.is_some());
+        let own_marker = self.own_marker(n, witness.is_some());
+        let has_marker = own_marker.is_some();
         let node = &self.nodes[n];
         let is_founder = self.plan.participants.bootstrap().contains(&node.id);
         probe!(Rare, "an added member joins again with an empty directory", if !is_founder && !node.storage.initialised && node.incarnation > 1);
@@ -56,7 +57,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let host = HostSetup {
             disk: disk.clone(),
             marker_disk: disk,
-            own_marker: node.storage.known(),
+            own_marker,
             new_data_id: new_id,
             listed: listed.clone(),
             launch: Launch::Supervised,
@@ -81,7 +82,22 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let Some(witness) = witness else { return self.started(n, assembled, listed) };
         let keys = self.plan.keys[&node.id].clone();
         self.nodes[n].replica = Some(Box::new(Replica::new(assembled, keys, listed, 0)));
+        if has_marker {
+            self.check_isolated(n, witness)?;
+        }
         self.expose(n, witness)
+    }
+
+    /// The marker that node `n` finds at its start. If a peer is to expose an older copy, the marker is gone with the
+    /// host, or leaves the decision to the peers.
+    fn own_marker(&mut self, n: usize, is_left_to_peer: bool) -> Option<OwnMarker> {
+        let reached = self.nodes[n].storage.known()?;
+        if !is_left_to_peer {
+            return Some(reached.into());
+        }
+        self.nodes[n].storage.marker = None;
+        let others = self.nodes.iter().map(|node| node.id).filter(|id| *id != self.nodes[n].id).collect();
+        self.handover.chance(500).then_some(OwnMarker { reached, witnesses: Some(others) })
     }
 
     /// Returns the engine configuration for starting node `n`. The fields that describe the node's earlier runs are

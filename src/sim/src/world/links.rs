@@ -365,6 +365,19 @@ impl<P: Simulated, W: Workload> World<P, W> {
         })
     }
 
+    /// Checks that node `n`, whose marker shows an older copy, opens no link before it has heard the peer `witness`.
+    pub(super) fn check_isolated(&mut self, n: usize, witness: usize) -> CheckResult {
+        for peer in (0..self.plan.participants.nodes).filter(|peer| ![n, witness].contains(peer)) {
+            if self.reaches(peer, n) && self.greet(peer, n, true)? && self.greet(peer, n, false)? {
+                let [name, peer] = [n, peer].map(|n| self.nodes[n].name());
+                let detail =
+                    format!("{name} opens a link to {peer}, although its marker shows an older copy");
+                return Err(Violation::new("old-copies-are-noticed", detail));
+            }
+        }
+        Ok(())
+    }
+
     /// Checks that node `n` stops when the peer `witness` calls it and reveals that its data was rolled back.
     ///
     /// Used when the node's whole host was restored from an older copy, so that the node cannot detect this alone.

@@ -3,9 +3,10 @@
 //! An older copy is consistent in itself, so the directory alone does not show that later votes and records are
 //! missing. The node therefore also records how far its log is durable in a file outside the directory.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
-use consensusctl_core::{DataId, Lsn};
+use consensusctl_core::{DataId, Lsn, NodeId};
 
 use super::DataDir;
 use super::peer_markers::PeerMarkers;
@@ -47,7 +48,24 @@ impl RollbackMarker {
     pub(crate) fn of_stopped((boots, data_id): (u64, DataId), last_lsn: Lsn) -> Self {
         Self { data_id, incarnation: data_id.first_incarnation().saturating_add(boots), last_lsn }
     }
+}
 
+/// The contents of a node's marker file, which is outside its data directory.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct OwnMarker {
+    /// How far the node's log was durable.
+    pub reached: RollbackMarker,
+    /// The peers that can together let the node go on with an older copy. `None` if nobody can.
+    pub witnesses: Option<BTreeSet<NodeId>>,
+}
+
+impl From<RollbackMarker> for OwnMarker {
+    fn from(reached: RollbackMarker) -> Self {
+        Self { reached, witnesses: None }
+    }
+}
+
+impl OwnMarker {
     /// Reads the marker of `owner`; `None` if there is none yet.
     pub fn read(disk: &dyn Disk, path: &Path, owner: &Identity) -> Result<Option<Self>, WalError> {
         Self::read_file(disk, path, owner).map_err(|error| match error {
@@ -75,20 +93,26 @@ impl RollbackMarker {
     }
 
     fn parse(file: &ChecksummedFile<'_>) -> Result<Self, WalError> {
-        Ok(Self {
+        let reached = RollbackMarker {
             data_id: DataId(file.get("directory")?),
             incarnation: file.get("incarnation")?,
             last_lsn: Lsn(file.get("record")?),
-        })
+        };
+        let ids = |line: &str| line.split_whitespace().map(|id| id.parse().ok().map(NodeId)).collect();
+        Ok(Self { reached, witnesses: file.all("witnesses").next().and_then(ids) })
     }
 
     /// Durably replaces the marker at `path`.
     pub fn write(&self, disk: &dyn Disk, path: &Path, owner: &Identity) -> Result<(), WalError> {
-        let lines = [
-            ("directory", self.data_id.to_string()),
-            ("incarnation", self.incarnation.to_string()),
-            ("record", self.last_lsn.to_string()),
+        let mut lines = vec![
+            ("directory", self.reached.data_id.to_string()),
+            ("incarnation", self.reached.incarnation.to_string()),
+            ("record", self.reached.last_lsn.to_string()),
         ];
+        if let Some(witnesses) = &self.witnesses {
+            let ids: Vec<_> = witnesses.iter().map(NodeId::to_string).collect();
+            lines.push(("witnesses", ids.join(" ")));
+        }
         replace_checksummed(disk, path, owner, &lines)
     }
 }
@@ -123,6 +147,12 @@ impl Lineage {
     /// Whether the node's very first start with this log is known to be later than `incarnation`.
     pub fn begins_after(&self, incarnation: u64) -> bool {
         self.0.len() < Self::MAX_INCARNATIONS && self.0.first().is_some_and(|(first, _)| *first > incarnation)
+    }
+
+    /// Whether the log that the latest start, `run`, has found is older than the position in `marker`, or has diverged
+    /// before it.
+    pub fn misses(&self, run: &IncarnationStart, marker: &RollbackMarker) -> bool {
+        run.lacks(marker) || (marker.data_id == run.found.data_id && !self.includes(marker))
     }
 
     /// Whether the log position in `marker` is part of this log's history before the latest start.

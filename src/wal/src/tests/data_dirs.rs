@@ -248,9 +248,12 @@ fn an_older_copy_of_a_directory_is_noticed_and_gets_a_new_id() {
     assert!(!IncarnationStart::new(&dir, Lsn(1)).lacks(&of_old_directory), "the node has a new directory");
 
     let path = Path::new("/marker");
-    assert_eq!(RollbackMarker::read(&disk, path, &identity()), Ok(None));
-    newer.write(&disk, path, &identity()).unwrap();
-    assert_eq!(RollbackMarker::read(&disk, path, &identity()), Ok(Some(newer)));
+    assert_eq!(OwnMarker::read(&disk, path, &identity()), Ok(None));
+    for witnesses in [None, Some([].into()), Some([NodeId(2), NodeId(10)].into())] {
+        let own = OwnMarker { reached: newer, witnesses };
+        own.write(&disk, path, &identity()).unwrap();
+        assert_eq!(OwnMarker::read(&disk, path, &identity()), Ok(Some(own)));
+    }
 
     let signed = |signature| SignedMarker { marker: newer, signature };
     let of =
@@ -355,8 +358,8 @@ fn a_lineage_includes_what_the_next_start_has_found_and_forgets_its_oldest_start
 fn the_marker_of_another_node_is_refused_with_the_name_of_that_node() {
     let disk = FaultyDisk::new();
     let path = Path::new("/marker");
-    marker(1, 1).write(&disk, path, &identity()).unwrap();
-    let error = RollbackMarker::read(&disk, path, &Identity { node: NodeId(4), ..identity() }).unwrap_err();
+    OwnMarker::from(marker(1, 1)).write(&disk, path, &identity()).unwrap();
+    let error = OwnMarker::read(&disk, path, &Identity { node: NodeId(4), ..identity() }).unwrap_err();
     assert!(error.to_string().contains("node 3 of the raft cluster 00000000000000c1"), "{error}");
 }
 

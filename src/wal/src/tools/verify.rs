@@ -11,7 +11,7 @@ use super::owners::directory_owner;
 use super::restoring::is_partly_restored;
 use crate::defect::Defect;
 use crate::directory::peer_markers::PeerMarkers;
-use crate::directory::rollback_marker::{IncarnationStart, RollbackMarker};
+use crate::directory::rollback_marker::{IncarnationStart, OwnMarker, RollbackMarker};
 use crate::directory::{IDENTITY, SNAPSHOTS, check_files, read_boots, read_identity};
 use crate::disk::{Disk, read_file};
 use crate::error::{WalError, cannot};
@@ -95,7 +95,7 @@ pub fn verify_files(
     let mut report = DirectoryReport { dir: dir.to_owned(), identity, ..DirectoryReport::default() };
     // The markers are read first, because those of a running node would overtake the log that was read.
     let outside = match marker.zip(report.identity.as_ref()) {
-        Some((path, owner)) => RollbackMarker::read(disk, path, owner),
+        Some((path, owner)) => OwnMarker::read(disk, path, owner).map(|own| own.map(|it| it.reached)),
         None => Ok(None),
     };
     let inside = PeerMarkers::read(disk, dir).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! [`Founding`]: decides whether a node may act as a founder of its cluster.
+//! [`Founding`]: decides whether a node may begin a history, or take up an older one.
 //!
 //! A founder votes from its first start on. A member that has lost its disk looks just like one, but has forgotten its
 //! votes and its log, and a quorum of such members would begin a second history. Neither an empty directory nor a silent
@@ -11,9 +11,12 @@
 //!    ask. Running members keep calling the node, so it listens to them for an [`OBJECTION_PERIOD`].
 //! 3. **The founders never change.** A node saves them with its proof, and does not start with a configuration that would
 //!    give its log other voters.
+//! 4. **An older copy needs proof, too.** A directory that is behind the node's rollback marker has forgotten promises, as
+//!    an empty one has. Its proof is the word of all [witnesses](OwnMarker::witnesses) that they remember the node, but
+//!    no more of it than the copy has. All members have then gone back together, which is no accident.
 //!
-//! The [handshake](super::handshake) carries the questions and the answers. A node that a peer remembers starts again as a
-//! member that has lost its data.
+//! The [handshake](super::handshake) carries the questions and the answers. If a peer remembers more, the node starts
+//! again as a member that has lost its data.
 //!
 //! Left out: if all founders lose their disks while all later members are unreachable, nobody is left to object in time.
 
@@ -22,7 +25,7 @@ use std::time::Duration;
 
 use consensusctl_core::text::joined;
 use consensusctl_core::{Configuration, DataId, Index, Lsn, NodeId, Time};
-use consensusctl_wal::{IncarnationStart, PeerMarkers};
+use consensusctl_wal::{IncarnationStart, OwnMarker, PeerMarkers};
 
 /// How long a founder listens to other members before it believes that the cluster is new. An attempt to call a node ends
 /// within a second, and a running member then calls again.
@@ -37,18 +40,8 @@ pub enum Launch {
     /// etcd's flags, which stay the same whatever has happened since. They prove nothing, and name no cluster id, so a sole
     /// founder must also heed the members of clusters with other ids.
     EtcdFlags,
-    /// An invitation to an embedded node, which may be a copy, too.
-    Embedded,
     /// A program that starts all members, and lets a node create its data only if no member has any.
     Supervised,
-}
-
-impl Launch {
-    /// Whether the cluster goes on if all its voters return to older copies together. That is how etcd's users restore a
-    /// cluster, and embedded nodes have no other backups.
-    pub(super) fn allows_joint_rollback(self) -> bool {
-        matches!(self, Self::EtcdFlags | Self::Embedded)
-    }
 }
 
 /// What a starting node has found.
@@ -62,7 +55,24 @@ pub(super) struct Evidence<'a> {
     pub(super) run: &'a IncarnationStart,
     /// Whether the data comes from a backup, which only a cluster with a new id accepts.
     pub(super) is_restored: bool,
+    /// The file `peers`, whose list of incarnations already ends with this one.
     pub(super) markers: &'a PeerMarkers,
+    pub(super) own_marker: Option<&'a OwnMarker>,
+}
+
+impl Evidence<'_> {
+    /// The stage of a node that is no new founder.
+    fn stage_with_data(&self) -> Stage {
+        let Some(OwnMarker { reached, witnesses: Some(witnesses) }) = self.own_marker else {
+            return Stage::Proven;
+        };
+        // With a new directory, an operator has started over.
+        if self.run.is_first() || !self.markers.runs.misses(self.run, reached) {
+            return Stage::Proven;
+        }
+        let is_member = |id: &NodeId| !self.members.removed().contains(id);
+        Stage::OlderCopy { awaited: witnesses.iter().copied().filter(is_member).collect() }
+    }
 }
 
 /// A node's settings name other founders than those with which its data began.
@@ -87,13 +97,15 @@ pub struct Objection {
     pub is_late: bool,
 }
 
-/// How far a node has come with the proof that its cluster is new. The default is a node that needs none.
+/// How far a node has come with the proof that it has forgotten no promise. The default is a node that needs none.
 #[derive(Clone, Debug, Default)]
 pub struct Founding {
     /// Empty if the node is no founder, or is one that has lost its data.
     founders: BTreeSet<NodeId>,
     /// The other founders. Empty under a supervisor.
     witnesses: BTreeSet<NodeId>,
+    /// Whether other voters are needed for any decision of the node.
+    has_other_voters: bool,
     /// Whether the node has chosen the id of its cluster itself, and began empty.
     has_own_id: bool,
     stage: Stage,
@@ -106,20 +118,29 @@ enum Stage {
     Asking { awaited: BTreeSet<NodeId>, until: Option<Time> },
     /// The node has its proof, but has not saved it.
     Saving,
+    /// The data directory is behind the node's marker. The node has its proof once it waits for no more witnesses.
+    OlderCopy { awaited: BTreeSet<NodeId> },
     #[default]
     Proven,
 }
 
 impl Founding {
     /// Decides what a starting node still has to prove.
-    pub(super) fn decide(evidence: Evidence<'_>) -> Result<Self, FoundersChanged> {
-        let Evidence { me, launch, listed, members, run, is_restored, markers } = evidence;
+    pub(super) fn decide(evidence: &Evidence<'_>) -> Result<Self, FoundersChanged> {
+        let Evidence { me, launch, members, run, is_restored, markers, .. } = *evidence;
+        let has_other_voters = members.ids().any(|id| id != me && members.is_voter(id));
         let others = |founders: &BTreeSet<NodeId>| match launch {
             Launch::Supervised => BTreeSet::new(),
-            Launch::Configured | Launch::EtcdFlags | Launch::Embedded => founders - &BTreeSet::from([me]),
+            Launch::Configured | Launch::EtcdFlags => founders - &BTreeSet::from([me]),
         };
         if run.found.data_id != DataId::BOOTSTRAP {
-            return Ok(Self { witnesses: others(&listed), ..Self::default() });
+            let stage = evidence.stage_with_data();
+            return Ok(Self {
+                witnesses: others(&evidence.listed),
+                has_other_voters,
+                stage,
+                ..Self::default()
+            });
         }
         // The members come from the settings until the log or a snapshot names them.
         let current: BTreeSet<NodeId> = members.ids().collect();
@@ -136,12 +157,12 @@ impl Founding {
         let founders = saved.unwrap_or(current);
         let witnesses = others(&founders);
         let stage = if has_run || launch == Launch::Supervised {
-            Stage::Proven
+            evidence.stage_with_data()
         } else {
             Stage::Asking { awaited: witnesses.clone(), until: None }
         };
         let has_own_id = launch == Launch::EtcdFlags && is_alone && !is_restored;
-        Ok(Self { founders, witnesses, has_own_id, stage, objection: None })
+        Ok(Self { founders, witnesses, has_other_voters, has_own_id, stage, objection: None })
     }
 
     /// Whether the node still lacks the proof that its cluster is new.
@@ -149,17 +170,39 @@ impl Founding {
         matches!(self.stage, Stage::Asking { .. })
     }
 
-    /// The other founders that have not yet confirmed that the cluster is new.
-    pub fn awaited(&self) -> Vec<NodeId> {
+    /// Whether the node's data directory is behind a marker that has witnesses.
+    pub fn is_older_copy(&self) -> bool {
+        matches!(self.stage, Stage::OlderCopy { .. })
+    }
+
+    /// Whether the node must open no link yet, and report no position.
+    pub fn lacks_proof(&self) -> bool {
         match &self.stage {
-            Stage::Asking { awaited, .. } => awaited.iter().copied().collect(),
-            Stage::Saving | Stage::Proven => Vec::new(),
+            Stage::Asking { .. } => true,
+            Stage::OlderCopy { awaited } => !awaited.is_empty(),
+            Stage::Saving | Stage::Proven => false,
         }
     }
 
-    /// Whether the node may run its protocol. Among several founders, it may at once: without links, it decides nothing.
+    /// Says whose word the node is waiting for, if it is.
+    pub fn wait_reason(&self) -> Option<String> {
+        let (reason, awaited) = match &self.stage {
+            Stage::Asking { awaited, .. } => ("a new cluster waits for all its founders", awaited),
+            Stage::OlderCopy { awaited } => {
+                ("an older copy of a node's data waits for all other members", awaited)
+            }
+            Stage::Saving | Stage::Proven => return None,
+        };
+        (!awaited.is_empty()).then(|| format!("{reason}, and these are missing: {}", joined(awaited)))
+    }
+
+    /// Whether the node may run its protocol. Among several voters, it may at once: without links, it decides nothing.
     pub fn may_run(&self) -> bool {
-        !self.witnesses.is_empty() || self.stage == Stage::Proven
+        self.has_other_voters || self.has_saved_proof()
+    }
+
+    fn has_saved_proof(&self) -> bool {
+        !self.lacks_proof() && self.stage != Stage::Saving
     }
 
     /// The reason why the node must end, if a member of another cluster has given one.
@@ -226,11 +269,18 @@ impl Founding {
         Ok(())
     }
 
+    /// Takes the word of a `peer` that remembers this node, but no more of it than its data directory has.
+    pub(super) fn on_remembered_as_found(&mut self, peer: NodeId) {
+        if let Stage::OlderCopy { awaited } = &mut self.stage {
+            awaited.remove(&peer);
+        }
+    }
+
     /// Hears a member of another cluster, at `address`, that remembers an earlier node in this node's place. Returns whether
     /// this node must end.
     pub(super) fn on_remembered_elsewhere(&mut self, address: &str) -> bool {
         if self.has_own_id && self.objection.is_none() {
-            let is_late = self.stage == Stage::Proven;
+            let is_late = self.has_saved_proof();
             self.objection = Some(Objection { address: address.to_owned(), is_late });
         }
         self.objection.is_some()

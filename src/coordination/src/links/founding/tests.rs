@@ -1,6 +1,8 @@
+use consensusctl_core::{MemberSpec, MembershipChange};
 use consensusctl_wal::{RollbackMarker, SignedMarker};
 
 use super::*;
+use crate::{Handshake, HandshakeSetup};
 
 const LAUNCHES: [Launch; 3] = [Launch::Configured, Launch::EtcdFlags, Launch::Supervised];
 
@@ -9,7 +11,7 @@ impl Founding {
     pub(crate) fn asking(witnesses: BTreeSet<NodeId>) -> Self {
         let founders = &witnesses | &BTreeSet::from([NodeId(1)]);
         let stage = Stage::Asking { awaited: witnesses.clone(), until: None };
-        Self { founders, witnesses, stage, ..Self::default() }
+        Self { founders, witnesses, has_other_voters: true, stage, ..Self::default() }
     }
 }
 
@@ -25,7 +27,7 @@ fn decide(
     markers: &PeerMarkers,
 ) -> Result<Founding, FoundersChanged> {
     let found = RollbackMarker { data_id: DataId::BOOTSTRAP, incarnation: 0, last_lsn: Lsn(records) };
-    Founding::decide(Evidence {
+    Founding::decide(&Evidence {
         me: NodeId(1),
         launch,
         listed: ids(count),
@@ -33,6 +35,7 @@ fn decide(
         run: &IncarnationStart { incarnation: 1, found },
         is_restored: false,
         markers,
+        own_marker: None,
     })
 }
 
@@ -80,7 +83,7 @@ fn the_proof_needs_every_founder_and_the_same_list() {
         founding.on_unknown_to(NodeId(3), &ids(4), now).unwrap_err();
         founding.on_time(now);
     }
-    assert_eq!(founding.awaited(), [NodeId(3)]);
+    assert!(founding.wait_reason().unwrap().ends_with("missing: 3"));
     founding.on_unknown_to(NodeId(3), &ids(3), later).unwrap();
     assert!(founding.is_asking(), "later members can still object");
     founding.on_time(later + OBJECTION_PERIOD);
@@ -107,4 +110,95 @@ fn a_sole_founder_runs_only_after_the_period_for_objections_and_with_a_saved_pro
         let is_late = founding.objection().map(|objection| objection.is_late);
         assert_eq!(is_late, (launch == Launch::EtcdFlags).then_some(!is_called));
     }
+}
+
+/// The position of every node when its directory was copied, and after its next run.
+const MONDAY: RollbackMarker =
+    RollbackMarker { data_id: DataId::BOOTSTRAP, incarnation: 10, last_lsn: Lsn(50) };
+const TUESDAY: RollbackMarker = RollbackMarker { incarnation: 20, last_lsn: Lsn(60), ..MONDAY };
+
+/// What has happened to a member since Monday.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fate {
+    WentBack,
+    WasDownOnTuesday,
+    KeptItsData,
+    LostItsDisk,
+    IsUnreachable,
+}
+
+/// Starts node `me`, which has met the other nodes in `met`, and whose directory has the configuration `members`.
+fn start(me: NodeId, fate: Fate, met: &BTreeSet<NodeId>, members: &Configuration) -> Handshake {
+    let others = met - &BTreeSet::from([me]);
+    let (found, reached) = match fate {
+        Fate::WentBack => (MONDAY, TUESDAY),
+        Fate::WasDownOnTuesday => (MONDAY, MONDAY),
+        Fate::KeptItsData | Fate::IsUnreachable => (TUESDAY, TUESDAY),
+        Fate::LostItsDisk => {
+            let data_id = DataId::new(25, 1);
+            (RollbackMarker { data_id, incarnation: data_id.first_incarnation(), last_lsn: Lsn(0) }, TUESDAY)
+        }
+    };
+    let mut markers = PeerMarkers::default();
+    if fate != Fate::LostItsDisk {
+        markers.of = others.iter().map(|id| (*id, SignedMarker { marker: found, signature: None })).collect();
+    }
+    let run = IncarnationStart { incarnation: found.incarnation + 20, found };
+    markers.runs.begin(&run);
+    let founding = Founding::decide(&Evidence {
+        me,
+        launch: Launch::EtcdFlags,
+        listed: members.ids().collect(),
+        members,
+        run: &run,
+        is_restored: false,
+        markers: &markers,
+        own_marker: Some(&OwnMarker { reached, witnesses: Some(others) }),
+    });
+    let setup = HandshakeSetup { run, founding: founding.unwrap(), ..HandshakeSetup::default() };
+    Handshake::new(setup, markers)
+}
+
+/// Runs a whole handshake, and returns whether it opens a link.
+fn connect((from, caller): (NodeId, &mut Handshake), (to, target): (NodeId, &mut Handshake)) -> bool {
+    [true, false].into_iter().all(|is_first| {
+        let answer = target.answer(from, "", &caller.greeting(to, Time::ZERO, is_first), Time::ZERO);
+        answer.and_then(|answer| caller.verify(to, "", &answer, Time::ZERO)).is_ok()
+    })
+}
+
+#[test]
+fn older_copies_go_on_only_if_all_members_have_gone_back() {
+    use Fate::{IsUnreachable, KeptItsData, LostItsDisk, WasDownOnTuesday, WentBack};
+    const FATES: [Fate; 5] = [WentBack, WasDownOnTuesday, KeptItsData, LostItsDisk, IsUnreachable];
+    let me = NodeId(1);
+    for count in 1..=4 {
+        // The copy knows only the first `known` members as voters.
+        for (known, case) in
+            (1..=count).flat_map(|known| (0..5_usize.pow(count - 1)).map(move |it| (known, it)))
+        {
+            let fates: Vec<_> = (0..count - 1).map(|peer| FATES[case / 5_usize.pow(peer) % 5]).collect();
+            let met = ids(count.into());
+            let members = Configuration::without_addresses(ids(known.into()));
+            let mut node = start(me, WentBack, &met, &members);
+            let may_go_on = fates.iter().all(|fate| matches!(fate, WentBack | WasDownOnTuesday));
+            for (id, fate) in (2..).map(NodeId).zip(&fates).filter(|(_, fate)| **fate != IsUnreachable) {
+                let mut peer = start(id, *fate, &met, &members);
+                let is_open = connect((me, &mut node), (id, &mut peer));
+                assert!(may_go_on || !is_open, "{fates:?}: a link to {id}");
+            }
+            assert_eq!(node.marker().is_some(), may_go_on, "{fates:?}");
+            assert_eq!(node.founding().may_run(), may_go_on || known > 1, "{fates:?}");
+            assert_eq!(node.witness().is_some(), fates.contains(&KeptItsData), "{fates:?}");
+        }
+    }
+}
+
+#[test]
+fn an_older_copy_does_not_wait_for_a_member_that_was_removed_before() {
+    let all = Configuration::without_addresses(ids(3));
+    let rest = ids(2).into_iter().map(|id| (id, MemberSpec::new(String::new(), true))).collect();
+    let members = all.after(&MembershipChange::new(Index::ZERO, rest), Index(1));
+    let node = start(NodeId(1), Fate::WentBack, &ids(3), &members);
+    assert!(node.founding().wait_reason().unwrap().ends_with("missing: 2"));
 }
