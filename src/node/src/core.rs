@@ -92,6 +92,8 @@ pub(crate) struct Core<P: Wire, M: StateMachine> {
     pub(crate) lost: Option<Index>,
     pub(crate) quarantine: Arc<Quarantine>,
     pub(crate) consistency: Arc<Consistency>,
+    /// Whether the node is a sole voter that [must not run](consensusctl_coordination::Founding::may_run) its protocol yet.
+    pub(crate) awaits_proof: bool,
     /// When the last round of the consistency check began.
     pub(crate) checked: Time,
     /// The channel on which the core reports a failure that stops the node.
@@ -121,17 +123,47 @@ struct InputBatch<P: Protocol, M: StateMachine> {
 }
 
 impl<P: Wire, M: StateMachine> Core<P, M> {
-    /// Runs the core until its inputs are closed, or until it is dropped.
-    pub(crate) async fn run(mut self, mut inputs: Inputs<P, M>) {
-        let messages = Vec::new();
+    /// Answers only control requests until the node has its `proof`, and returns the other requests. Those are refused
+    /// after each `timeout`.
+    pub(crate) async fn await_proof(
+        &mut self,
+        proof: impl Future<Output = ()>,
+        inputs: &mut Inputs<P, M>,
+        timeout: Duration,
+    ) -> Vec<CoreRequest<M>> {
+        let mut proof = pin!(proof);
+        let mut expiry = pin!(sleep(timeout));
+        let mut waiting = Vec::new();
+        loop {
+            tokio::select! {
+                biased;
+                () = &mut proof => break,
+                () = &mut expiry => {
+                    self.refuse(std::mem::take(&mut waiting));
+                    expiry.set(sleep(timeout));
+                }
+                Some(request) = inputs.requests.recv() => match request {
+                    CoreRequest::Control(request) => self.answer_control(request),
+                    request => waiting.push(request),
+                },
+            }
+        }
+        self.awaits_proof = false;
+        waiting
+    }
+
+    /// Runs the core until its inputs are closed, or until it is dropped. `requests` have arrived already.
+    pub(crate) async fn run(mut self, mut inputs: Inputs<P, M>, requests: Vec<CoreRequest<M>>) {
         let mut batch =
-            InputBatch { reports: Vec::new(), messages, refused: Vec::new(), requests: Vec::new() };
+            InputBatch { reports: Vec::new(), messages: Vec::new(), refused: Vec::new(), requests };
         // The deadline moves with most messages. Postponing a timer costs much less than replacing it.
         let mut timer = pin!(sleep_until(Instant::now()));
         let mut last_batch = Instant::now();
         loop {
             let due = self.due();
-            if !wait_for_input(&mut inputs, self.links.events(), &mut batch, timer.as_mut(), due).await {
+            if batch.requests.is_empty()
+                && !wait_for_input(&mut inputs, self.links.events(), &mut batch, timer.as_mut(), due).await
+            {
                 return;
             }
             if due.is_some_and(|due| due.max(last_batch).elapsed() > STALL_THRESHOLD) {
@@ -348,8 +380,13 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         for (reply, rejection) in self.batch_loop.give_up() {
             reply.send(Err(rejection.into()));
         }
+        self.refuse(std::mem::take(&mut batch.requests));
+    }
+
+    /// Answers the control requests among `requests`, and rejects the client calls.
+    fn refuse(&mut self, requests: Vec<CoreRequest<M>>) {
         let refusal = Rejection { reason: RejectReason::NoLeader, never_executed: true, leader: None };
-        for request in batch.requests.drain(..) {
+        for request in requests {
             match request {
                 CoreRequest::Calls(calls) => {
                     for ClientCall::Propose(_, reply) | ClientCall::Read(_, _, reply) in calls {
@@ -371,7 +408,11 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
     fn replica_status(&self) -> Status {
         let status = self.sequencer.status();
         if !self.quarantine.has_begun() {
-            return status;
+            return if self.awaits_proof {
+                Status { role: Role::Follower, leader: None, ..status }
+            } else {
+                status
+            };
         }
         Status {
             role: Role::Follower,

@@ -212,7 +212,7 @@ impl<M: StateMachine> Node<M> {
         threads.push(spawn(format!("scrub-{}", config.id), failed.clone(), scrub)?);
 
         let (requests, from_handle) = async_mpsc::unbounded_channel();
-        let core = Core {
+        let mut core = Core {
             sequencer,
             applied: context.applied.clone(),
             work: work.clone(),
@@ -222,6 +222,7 @@ impl<M: StateMachine> Node<M> {
             lost,
             quarantine: quarantine.clone(),
             consistency: context.consistency.clone(),
+            awaits_proof: true,
             checked: clock.now(),
             failed: failed.clone(),
             clock,
@@ -238,11 +239,12 @@ impl<M: StateMachine> Node<M> {
             effects: Effects::default(),
             attack: config.attack.clone(),
         };
-        let inputs = Inputs { reports: from_threads, messages, _inbox: inbox, requests: from_handle };
+        let mut inputs = Inputs { reports: from_threads, messages, _inbox: inbox, requests: from_handle };
         let founding = await_founding(handshake.clone(), config.marker.clone());
-        let run = async {
-            founding.await;
-            core.run(inputs).await;
+        let request_timeout = config.request_timeout;
+        let run = async move {
+            let requests = core.await_proof(founding, &mut inputs, request_timeout).await;
+            core.run(inputs, requests).await;
         };
         let core = spawn_core(run, failed);
 

@@ -192,7 +192,8 @@ fn search(
         context.out.warn(&format!("node {id} is running: whatever it stores from now on will be missing"));
     }
     let bar = context.out.progress(candidates.len() as u64, "reading data directories");
-    let best = salvage(config, files.dir(), &candidates, &mut |id, salvaged| {
+    let state = context.state().ok().cloned();
+    let best = salvage(config, files.dir(), state.as_ref(), &candidates, &mut |id, salvaged| {
         bar.inc(1);
         bar.suspend(|| match salvaged {
             Ok(data) => context.out.note(&describe(config, data)),

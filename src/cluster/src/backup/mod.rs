@@ -17,7 +17,7 @@ use consensusctl_core::{BootstrapMember, Keys, NodeId, TrustedCheckpoint, Truste
 use consensusctl_engine::{Backup, BackupOrigin, Salvage, SalvageReport, Survivor};
 use consensusctl_kv::{Store, StoredPassword, version_0_2};
 use consensusctl_net::tls::Revocations;
-use consensusctl_node::wall_time;
+use consensusctl_node::{default_marker, wall_time};
 use consensusctl_server::{etcd_snapshot, registry};
 use consensusctl_wal::{
     RealDisk, WalOptions, holds_data, is_partly_restored, list_data_dir, older_owner, read_revocations,
@@ -28,7 +28,7 @@ use first_starts::{FirstStarts, Revisions};
 use crate::config::ClusterConfig;
 use crate::observe::evidence_file::trusted_cluster;
 use crate::pki::keys;
-use crate::{ClusterDir, Error, Result};
+use crate::{ClusterDir, Error, Result, StateDir};
 
 const NEW_ID: &str =
     "restore it to a new cluster: `cluster new --replace-id FILE` makes one with the same members and CA";
@@ -175,18 +175,23 @@ fn refuse_imported_passwords(backup: &Backup<Store>, config: &ClusterConfig) -> 
 /// Recovers the best available state from the surviving data directories `dirs`, which may be those of an earlier
 /// version.
 ///
-/// `supervised` is the cluster's directory if a supervisor ran the cluster. It is used to find the rollback markers, in
-/// which nodes record their durable log positions. The result is `None` if no directory can be used.
+/// The nodes' rollback markers are in `supervised`, the cluster's directory, if a supervisor ran the cluster. Otherwise,
+/// they may be in the `state` directory. The result is `None` if no directory can be used.
 pub fn salvage(
     config: &ClusterConfig,
     supervised: Option<&ClusterDir>,
+    state: Option<&StateDir>,
     dirs: &BTreeMap<NodeId, PathBuf>,
     report: SalvageReport<'_, Store>,
 ) -> Result<Option<Salvage<Store>>> {
+    let marker = |id| match supervised {
+        Some(cluster) => Some(cluster.node_marker(id)),
+        None => default_marker(state?.path(), config.cluster_id, id),
+    };
     let survivor = |(&id, dir): (&NodeId, &PathBuf)| Survivor {
         id,
         dir: dir.clone(),
-        marker: supervised.map_or_default(|cluster| cluster.node_marker(id)),
+        marker: marker(id).unwrap_or_default(),
         key: config.member(id).and_then(|member| member.public_key),
     };
     let survivors: Vec<_> = dirs.iter().map(survivor).collect();

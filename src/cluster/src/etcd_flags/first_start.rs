@@ -184,7 +184,7 @@ impl EtcdFlags {
             }
             Contents::Restored(cluster) => self.adopt(dir, &cluster)?,
             Contents::Node(identity) if self.is_set("force-new-cluster") => {
-                self.force(dir, urls, identity)?
+                self.force(dir, urls, identity, state)?
             }
             Contents::Node(Some(identity)) if identity.is_still_forced => {
                 let identity = Identity { is_still_forced: false, ..identity };
@@ -300,7 +300,13 @@ impl EtcdFlags {
     }
 
     /// Handles `--force-new-cluster` for a node with data, whose `identity` may be lost.
-    fn force(&mut self, dir: &EtcdDir, urls: &NodeUrls, identity: Option<Identity>) -> Result<Identity> {
+    fn force(
+        &mut self,
+        dir: &EtcdDir,
+        urls: &NodeUrls,
+        identity: Option<Identity>,
+        state: Option<&StateDir>,
+    ) -> Result<Identity> {
         if let Some(identity) = identity.clone().filter(|identity| identity.is_still_forced) {
             self.warnings.push(
                 "--force-new-cluster was used before, and has no effect until one start has lacked it"
@@ -323,7 +329,7 @@ impl EtcdFlags {
             ..cluster_of(identity.as_ref().unwrap_or(&node.identity))
         };
         let mut problem = "it is empty".to_owned();
-        let found = salvage(&old, None, &[(owner.node, dir.node())].into(), &mut |_, salvaged| {
+        let found = salvage(&old, None, state, &[(owner.node, dir.node())].into(), &mut |_, salvaged| {
             if let Err(error) = salvaged {
                 problem = error.to_string();
             }

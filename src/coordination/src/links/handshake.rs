@@ -16,9 +16,9 @@
 //!    it.
 //! 5. **One initial state.** Bootstrap members must all have started empty, or all with the same backup.
 //! 6. **A node without proof.** An empty directory or an older copy may have forgotten promises, so the node opens no link
-//!    until it has the proof that [`Founding`] demands. For the sake of that proof, a node opens no link to a founder before it has stored a
-//!    marker of that founder. A peer that remembers a proven founder from before its proof belongs to another cluster with
-//!    the same id, and is refused.
+//!    until it has the proof that [`Founding`] demands. For the sake of that proof, a node opens no link to a founder
+//!    before it has stored a marker of that founder. A peer that remembers a proven founder from before its proof belongs
+//!    to another cluster with the same id, and is refused.
 //! 7. **Shared options.** The nodes must agree on the options that decide which messages are valid. A Byzantine replica
 //!    that names other values loses only its own links.
 
@@ -335,7 +335,7 @@ impl Handshake {
             self.markers.of.insert(peer, reached);
             self.processes
                 .insert(peer, PeerProcess { instance: message.instance, incarnation, name, heard: now });
-            if self.setup.founding.is_witness(peer) && !self.stored.contains(&peer) {
+            if self.setup.founding.is_other_founder(peer) && !self.stored.contains(&peer) {
                 return Err(HandshakeError::Waiting);
             }
         }
@@ -400,7 +400,7 @@ impl Handshake {
         }
     }
 
-    /// Whether this node has founded its cluster, with the consent of its witnesses, after it had reached `last`.
+    /// Whether this node has founded its cluster, with the consent of the other founders, after it had reached `last`.
     fn was_founded_after(&self, last: &RollbackMarker) -> bool {
         self.setup.founding.has_consent() && self.markers.runs.begins_after(last.incarnation)
     }

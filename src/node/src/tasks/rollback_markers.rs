@@ -67,7 +67,7 @@ pub(crate) async fn watch_incarnation<M: StateMachine>(node: Handle<M>, markers:
     }
 }
 
-/// Waits until the node [may run](consensusctl_coordination::Founding::may_run) its protocol. Calls queue up meanwhile.
+/// Waits until the node [may run](consensusctl_coordination::Founding::may_run) its protocol.
 pub(crate) async fn await_founding(handshake: Arc<SharedHandshake>, marker: Option<PathBuf>) {
     let founding = handshake.with(|it, _| it.founding().clone());
     if founding.is_asking() {

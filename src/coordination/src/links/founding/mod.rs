@@ -102,8 +102,8 @@ pub struct Objection {
 pub struct Founding {
     /// Empty if the node is no founder, or is one that has lost its data.
     founders: BTreeSet<NodeId>,
-    /// The other founders. Empty under a supervisor.
-    witnesses: BTreeSet<NodeId>,
+    /// Empty under a supervisor.
+    other_founders: BTreeSet<NodeId>,
     /// Whether other voters are needed for any decision of the node.
     has_other_voters: bool,
     /// Whether the node has chosen the id of its cluster itself, and began empty.
@@ -114,7 +114,7 @@ pub struct Founding {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 enum Stage {
-    /// The node waits for these witnesses, and then for the end of the period for objections.
+    /// The node waits for these founders, and then for the end of the period for objections.
     Asking { awaited: BTreeSet<NodeId>, until: Option<Time> },
     /// The node has its proof, but has not saved it.
     Saving,
@@ -136,7 +136,7 @@ impl Founding {
         if run.found.data_id != DataId::BOOTSTRAP {
             let stage = evidence.stage_with_data();
             return Ok(Self {
-                witnesses: others(&evidence.listed),
+                other_founders: others(&evidence.listed),
                 has_other_voters,
                 stage,
                 ..Self::default()
@@ -155,14 +155,14 @@ impl Founding {
         let has_own_data = is_restored || run.found.last_lsn > Lsn::ZERO;
         let has_run = saved.is_some() || !markers.of.is_empty() || (is_alone && has_own_data);
         let founders = saved.unwrap_or(current);
-        let witnesses = others(&founders);
+        let other_founders = others(&founders);
         let stage = if has_run || launch == Launch::Supervised {
             evidence.stage_with_data()
         } else {
-            Stage::Asking { awaited: witnesses.clone(), until: None }
+            Stage::Asking { awaited: other_founders.clone(), until: None }
         };
         let has_own_id = launch == Launch::EtcdFlags && is_alone && !is_restored;
-        Ok(Self { founders, witnesses, has_other_voters, has_own_id, stage, objection: None })
+        Ok(Self { founders, other_founders, has_other_voters, has_own_id, stage, objection: None })
     }
 
     /// Whether the node still lacks the proof that its cluster is new.
@@ -189,7 +189,7 @@ impl Founding {
         let (reason, awaited) = match &self.stage {
             Stage::Asking { awaited, .. } => ("a new cluster waits for all its founders", awaited),
             Stage::OlderCopy { awaited } => {
-                ("an older copy of a node's data waits for all other members", awaited)
+                ("an older copy of a node's data waits for all peers that the node has met", awaited)
             }
             Stage::Saving | Stage::Proven => return None,
         };
@@ -221,13 +221,13 @@ impl Founding {
     }
 
     /// Whether `peer` is a founder that would ask this node after losing its disk.
-    pub(super) fn is_witness(&self, peer: NodeId) -> bool {
-        self.witnesses.contains(&peer)
+    pub(super) fn is_other_founder(&self, peer: NodeId) -> bool {
+        self.other_founders.contains(&peer)
     }
 
     /// Whether other founders have confirmed that this node is new.
     pub(super) fn has_consent(&self) -> bool {
-        !self.founders.is_empty() && !self.witnesses.is_empty() && !self.is_asking()
+        !self.founders.is_empty() && !self.other_founders.is_empty() && !self.is_asking()
     }
 
     /// Lets the period for objections begin and end. It begins with the last answer, so that all founders finish together.

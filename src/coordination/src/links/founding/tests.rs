@@ -7,11 +7,11 @@ use crate::{Handshake, HandshakeSetup};
 const LAUNCHES: [Launch; 3] = [Launch::Configured, Launch::EtcdFlags, Launch::Supervised];
 
 impl Founding {
-    /// Node 1 as an empty founder that must ask these `witnesses`.
-    pub(crate) fn asking(witnesses: BTreeSet<NodeId>) -> Self {
-        let founders = &witnesses | &BTreeSet::from([NodeId(1)]);
-        let stage = Stage::Asking { awaited: witnesses.clone(), until: None };
-        Self { founders, witnesses, has_other_voters: true, stage, ..Self::default() }
+    /// Node 1 as an empty founder that must ask the `other_founders`.
+    pub(crate) fn asking(other_founders: BTreeSet<NodeId>) -> Self {
+        let founders = &other_founders | &BTreeSet::from([NodeId(1)]);
+        let stage = Stage::Asking { awaited: other_founders.clone(), until: None };
+        Self { founders, other_founders, has_other_voters: true, stage, ..Self::default() }
     }
 }
 
@@ -141,6 +141,11 @@ fn start(me: NodeId, fate: Fate, met: &BTreeSet<NodeId>, members: &Configuration
     };
     let mut markers = PeerMarkers::default();
     if fate != Fate::LostItsDisk {
+        let empty = RollbackMarker::default();
+        markers.runs.begin(&IncarnationStart { incarnation: MONDAY.incarnation, found: empty });
+        if found == TUESDAY {
+            markers.runs.begin(&IncarnationStart { incarnation: TUESDAY.incarnation, found: MONDAY });
+        }
         markers.of = others.iter().map(|id| (*id, SignedMarker { marker: found, signature: None })).collect();
     }
     let run = IncarnationStart { incarnation: found.incarnation + 20, found };
