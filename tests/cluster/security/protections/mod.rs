@@ -57,3 +57,8 @@ fn a_new_cluster_that_other_hosts_can_reach_requires_certificates() {
 fn the_flags_of_etcd_close_what_they_name() {
     follow("raft", include_str!("etcd_flags.txt"));
 }
+
+#[test]
+fn a_token_ends_after_the_ttl_in_etcds_flag() {
+    follow("raft", include_str!("token_lifetime.txt"));
+}
