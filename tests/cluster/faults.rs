@@ -285,14 +285,23 @@ fn a_rolling_restart_serves_throughout() {
         while !restart.is_finished() {
             writes += 1;
             lab.put("a", &writes.to_string());
-            // A put would also succeed after waiting for a quorum to come back.
-            let status = lab.status();
-            let running =
-                status["nodes"].as_array().unwrap().iter().filter(|node| node["state"] == "running");
-            assert!(running.count() >= 2, "more than one node is down: {status:#}");
         }
     });
     assert!(writes > 0, "no call was made during the restart");
+
+    // A put also succeeds after waiting for a quorum to come back, so only the logs show every outage.
+    let is_stop = |line: &str| line.contains("stopped node=");
+    let changes = eventually("each node has logged its stop and two starts", || {
+        let logs = [1, 2, 3].map(|id| std::fs::read_to_string(lab.log(id)).unwrap());
+        let lines = logs.iter().flat_map(|log| log.lines());
+        let changes = lines.filter(|line| is_stop(line) || line.contains("listening node="));
+        let mut changes: Vec<_> = changes.map(str::to_owned).collect();
+        // A line begins with its time.
+        changes.sort();
+        (changes.len() == 9).then_some(changes)
+    });
+    let two_are_down = changes.array_windows().any(|[one, next]| is_stop(one) && is_stop(next));
+    assert!(!two_are_down, "more than one node was down: {changes:#?}");
     let after = lab.pids();
     assert!(before.iter().all(|pid| !after.contains(pid)), "a node was not restarted: {before:?} {after:?}");
     lab.wait_until("healthy");
