@@ -169,3 +169,29 @@ fn a_node_with_wrong_data_is_found_and_serves_no_clients() {
     eventually("the node serves again", || (read().stdout == "right\n").then_some(()));
     assert_eq!(alarms(), "");
 }
+
+/// Neither node is known to be wrong, so both stay in the protocol, and must refuse their clients themselves.
+#[test]
+fn two_nodes_that_differ_serve_no_clients_until_the_third_decides() {
+    let lab = Lab::up(3, Mode::Processes);
+    lab.put("a", "right");
+    let read = |id| {
+        lab.run(&["kv", "get", "a", "--serializable", "--endpoints", &lab.address(id), "--timeout", "1s"])
+    };
+    for id in 1..=3 {
+        eventually("the node has the write", || (read(id).stdout == "right\n").then_some(()));
+    }
+    lab.run(&["kill", "2,3"]).ok();
+    change_log(&lab, 3, "right", "wrong");
+    lab.run(&["cluster", "restart", "3"]);
+    for id in [1, 3] {
+        let log = || std::fs::read_to_string(lab.log(id)).unwrap();
+        eventually("the node notices the difference", || log().find("the node serves no clients"));
+        let answer = read(id);
+        assert_ne!(answer.code, 0, "node {id}: {answer:#?}");
+    }
+
+    lab.run(&["cluster", "restart", "2"]);
+    eventually("the node that is right serves again", || (read(1).stdout == "right\n").then_some(()));
+    assert_ne!(read(3).code, 0);
+}
