@@ -420,6 +420,19 @@ fn hosts_with_lost_writes() -> (Hosts, CommitPoint) {
     (hosts, lost)
 }
 
+/// Stops the cluster, and checks that `cluster recover` gets the lost writes from node 1.
+fn assert_recovers_lost_writes(mut hosts: Hosts) {
+    hosts.nodes.clear();
+    let data = hosts.path(1, "data");
+    let backup = hosts.path(1, "recovered.backup");
+    hosts
+        .run(&["cluster", "recover", "--data-dir", data.to_str().unwrap(), "--out", backup.to_str().unwrap()])
+        .ok();
+    let saved = consensusctl_cluster::read_backup(&backup, |input| input).unwrap().state;
+    let found = saved.range(&RangeRequest { key: "a".into(), ..RangeRequest::default() }).unwrap();
+    assert_eq!(found.kvs[0].value, "lost");
+}
+
 #[test]
 fn an_old_copy_that_nobody_notices_in_time_raises_an_alarm() {
     let (mut hosts, lost) = hosts_with_lost_writes();
@@ -432,6 +445,8 @@ fn an_old_copy_that_nobody_notices_in_time_raises_an_alarm() {
     });
     hosts.start(1, &[]);
     hosts.raises_alarm();
+    hosts.reports("keeps committed entries");
+    assert_recovers_lost_writes(hosts);
 }
 
 /// The old copies usually elect a leader for the very term of the lost writes.
@@ -459,16 +474,7 @@ fn a_snapshot_does_not_replace_the_last_copy_of_lost_writes() {
     hosts.start(1, &[]);
     hosts.raises_alarm();
     hosts.reports("keeps committed entries");
-
-    hosts.nodes.clear();
-    let data = hosts.path(1, "data");
-    let backup = hosts.path(1, "recovered.backup");
-    hosts
-        .run(&["cluster", "recover", "--data-dir", data.to_str().unwrap(), "--out", backup.to_str().unwrap()])
-        .ok();
-    let saved = consensusctl_cluster::read_backup(&backup, |input| input).unwrap().state;
-    let found = saved.range(&RangeRequest { key: "a".into(), ..RangeRequest::default() }).unwrap();
-    assert_eq!(found.kvs[0].value, "lost");
+    assert_recovers_lost_writes(hosts);
 }
 
 #[test]
