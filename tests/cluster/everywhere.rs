@@ -420,7 +420,6 @@ fn no_command_picks_one_of_two_plausible_clusters() {
         scripts.into_iter().flat_map(str::lines).map(|line| line.split(" => ").next().unwrap()).collect();
     let exempt: Vec<&str> = WITHOUT_A_CHOICE.split(", ").chain(WITHOUT_A_CLUSTER.split(", ")).collect();
     let names = command_names();
-    let mut wrong = Vec::new();
     for name in &names {
         let is_group = names.iter().any(|other| other != name && other.starts_with(name));
         if is_group || exempt.iter().any(|exempt| name.starts_with(&format!("{exempt} "))) {
@@ -428,11 +427,10 @@ fn no_command_picks_one_of_two_plausible_clusters() {
         }
         let line = lines.iter().find(|line| format!("{line} ").starts_with(name));
         let output = site.run(line.unwrap_or_else(|| panic!("there is no command line for {name}")));
-        if output.code != 2 || !output.stderr.contains(AMBIGUOUS.lines().next().unwrap()) {
-            wrong.push((name, output));
-        }
+        // The first failure ends the test, because a command such as `gateway` never returns once it has picked a cluster.
+        let is_refused = output.code == 2 && output.stderr.contains(AMBIGUOUS.lines().next().unwrap());
+        assert!(is_refused, "{name}: {output:#?}");
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
     site.ok("cluster down --cluster raft");
 }
 

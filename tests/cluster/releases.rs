@@ -205,12 +205,12 @@ fn an_early_node_under_etcds_flags_goes_on_with_its_converted_data() {
     Shell::new().follow(&format!(
         r#"$ tar -xzf '{}'
 = urls="--listen-client-urls http://127.0.0.1:$P2 --advertise-client-urls http://127.0.0.1:$P2"
-= etcd() {{ c etcd $urls --listen-peer-urls http://127.0.0.1:$P1 "$@"; }}
+= ETCD="c etcd $urls --listen-peer-urls http://127.0.0.1:$P1"
 $ cp -r data before
-! etcd --data-dir data => cluster recover
+! timeout 60 $ETCD --data-dir data => cluster recover
 $ diff -r before/keys data/keys
 $ paste 1
-& etcd --data-dir new --restore recovered.backup
+& $ETCD --data-dir new --restore recovered.backup
 = export CONSENSUSCTL_ENDPOINTS=127.0.0.1:$P2
 ~ c kv get old/swapped --user old:secret
 {EARLY_CONTENT}"#,
