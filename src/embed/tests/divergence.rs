@@ -72,6 +72,26 @@ impl StateMachine for Lottery {
     }
 }
 
+/// An account without a fee that panics at a deposit of 13.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Superstitious(u64);
+
+impl StateMachine for Superstitious {
+    type Command = u64;
+    type Query = ();
+    type Reply = u64;
+
+    fn apply(&mut self, amount: u64) -> u64 {
+        assert_ne!(amount, 13, "an unlucky amount");
+        self.0 += amount;
+        self.0
+    }
+
+    fn query(&self, (): ()) -> u64 {
+        self.0
+    }
+}
+
 struct Site {
     cluster: Cluster,
     dir: TempDir,
@@ -139,6 +159,21 @@ async fn a_program_with_other_commands_does_not_start() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_program_with_other_logic_does_not_start_even_if_no_reply_shows_it() {
     a_changed_program_is_refused::<Account<0, false>, Account<1, false>>("the state after entry").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_program_that_only_mends_a_panic_recovers_every_command() {
+    for (protocol, size) in CLUSTERS {
+        let site = Site::new(protocol, size);
+        let mended = site.join::<Account<0, true>>(1..size).await;
+        let flawed = site.join::<Superstitious>(size..=size).await.remove(0);
+        assert_eq!(flawed.execute(&100).await, Ok(100));
+        assert_eq!(mended[0].execute(&13).await, Ok(113));
+        let error = timeout(TIMEOUT, flawed.failed()).await.unwrap();
+        assert!(error.to_string().contains("an unlucky amount"), "{protocol:?}: {error}");
+        flawed.stop().await;
+        assert_eq!(site.open::<Account<0, true>>(size).await.unwrap().query(&()).await, Ok(113));
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
