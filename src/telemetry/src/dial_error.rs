@@ -30,7 +30,7 @@ pub enum DialError {
         /// The innermost cause of the error, for people.
         reason: String,
     },
-    /// The peer answers, but a new cluster opens no link until all its founders have met.
+    /// The peer answers, but a founder or an older copy opens no link until it has heard from all its peers.
     Founding,
     /// A kind of error that only a later version knows.
     #[serde(other)]
@@ -52,7 +52,7 @@ impl fmt::Display for DialError {
             Self::PeerRejected { reason }
             | Self::RejectedByPeer { reason }
             | Self::Disconnected { reason } => f.write_str(reason),
-            Self::Founding => f.write_str("a new cluster waits until all its founders have met"),
+            Self::Founding => f.write_str("a node that is new, or an older copy, waits for all its peers"),
             Self::Unknown => f.write_str("the connection has failed"),
         }
     }

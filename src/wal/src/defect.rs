@@ -78,8 +78,7 @@ impl Defect {
     pub(crate) fn remedy(&self) -> &'static str {
         match self {
             Self::Checksum | Self::NoOwner | Self::InvalidValue { .. } => {
-                "Bring the node back with `member recover`. If the others have no quorum, use `cluster recover`, which \
-                 does not need this file"
+                "Bring the node back with `member recover`. If the others have no quorum, use `cluster recover`"
             }
             Self::NotASegment
             | Self::SegmentHeaderTruncated

@@ -17,7 +17,7 @@ use consensusctl_wal::{Identity, RealDisk, WalError, directory_owner, in_use, ol
 
 use super::launch::{NewClusterArgs, write_new, write_temporary};
 use crate::shell::cluster_files::ClusterFiles;
-use crate::shell::files::NewFile;
+use crate::shell::files::{NewFile, node_data_in};
 use crate::shell::select::{Selection, default_data_dir};
 use crate::{CliContext, CliError, CliResult};
 
@@ -250,9 +250,9 @@ fn candidates(
 /// node must not count twice towards a quorum.
 fn owners(config: &ClusterConfig, dirs: &[PathBuf]) -> CliResult<BTreeMap<NodeId, PathBuf>> {
     let mut owners = BTreeMap::new();
-    for dir in dirs {
+    for dir in dirs.iter().map(|dir| node_data_in(dir)) {
         let refuse = |why: String| Err(CliError::usage(format!("{} {why}", dir.display())));
-        let Some(owner) = owner_of(dir)? else {
+        let Some(owner) = owner_of(&dir)? else {
             return refuse("is not a data directory".to_owned());
         };
         if owner.cluster_id != config.cluster_id {

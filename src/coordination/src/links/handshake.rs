@@ -132,8 +132,7 @@ struct PeerProcess {
 /// Why a handshake has not opened a link.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HandshakeError {
-    /// The cluster is new, and not all of its members have contacted each other yet. This is normal, and needs no
-    /// intervention.
+    /// A node has yet to hear from all peers whose word it needs: see [`Founding`]. The network is not to blame.
     Waiting,
     /// This node refuses the link. The text explains the refusal to an operator.
     Refused(String),
@@ -148,7 +147,7 @@ impl From<String> for HandshakeError {
 impl fmt::Display for HandshakeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Waiting => "a new cluster waits until all its members have met",
+            Self::Waiting => "a node that is new, or an older copy, waits for all its peers",
             Self::Refused(reason) => reason,
         })
     }
@@ -313,11 +312,8 @@ impl Handshake {
         if message.remembered.is_some() {
             self.setup.founding.on_remembered_as_found(peer);
         }
-        if !message.is_first && self.setup.founding.is_asking() {
+        if !message.is_first && self.setup.founding.lacks_proof() {
             return Err(HandshakeError::Waiting);
-        }
-        if let Some(reason) = self.setup.founding.wait_reason().filter(|_| !message.is_first) {
-            return Err(HandshakeError::Refused(reason));
         }
         let Some(reached) = message.reached else { return Ok(()) };
         let incarnation = reached.marker.incarnation;

@@ -351,15 +351,25 @@ fn count_boot(
     Ok((first + last, first + boots, data_id))
 }
 
-/// Whether a directory has any file of a node, apart from the lock. A directory that cannot be read counts as holding
-/// data.
+/// Whether a directory has any file of a node, apart from the lock and what an interrupted creation has left. A directory
+/// that cannot be read counts as holding data.
 pub fn holds_data(disk: &dyn Disk, dir: &Path) -> bool {
     let has = |dir: &Path, is: fn(&str) -> bool| match disk.list(dir) {
         Ok(names) => names.iter().any(|name| is(name)),
         Err(error) => error.kind() != io::ErrorKind::NotFound,
     };
-    has(dir, |name| SMALL_FILES.contains(&name.strip_suffix(UNFINISHED).unwrap_or(name)))
-        || [LOG, SNAPSHOTS].iter().any(|part| has(&dir.join(part), is_data))
+    let has_files = has(dir, |name| SMALL_FILES.contains(&name.strip_suffix(UNFINISHED).unwrap_or(name)))
+        || [LOG, SNAPSHOTS].iter().any(|part| has(&dir.join(part), is_data));
+    has_files && !is_half_created(disk, dir)
+}
+
+/// Whether `dir` has only what [`initialise`] writes before the identity file. No node has ever run on such a directory.
+fn is_half_created(disk: &dyn Disk, dir: &Path) -> bool {
+    let is_early =
+        |name: &String| [LOCK, LOG, SNAPSHOTS, BOOTS].contains(&name.as_str()) || name.ends_with(UNFINISHED);
+    disk.list(dir).is_ok_and(|names| names.iter().all(is_early))
+        && matches!(read_boots(disk, dir), Ok((0, _)) | Err(WalError::FileMissing { .. }))
+        && refuse_foreign(disk, dir).is_ok()
 }
 
 /// Whether the log or the snapshot directory may contain a file with this name.

@@ -51,7 +51,9 @@ fn if_creation_crashes_before_any_operation_the_next_open_completes_it() {
         let crashes = (0..20).map(Crash::Random).chain((0..32).map(Crash::Subset));
         for crash in crashes.chain([Crash::Lose, Crash::Keep, Crash::Cut(900)]) {
             let left = disk.crash(&crash);
-            let dir = open_dir(&left, true).unwrap_or_else(|error| panic!("{stop}, {crash:?}: {error}"));
+            // Callers create only where there is no data.
+            let create = !holds_data(&left, Path::new(HOME));
+            let dir = open_dir(&left, create).unwrap_or_else(|error| panic!("{stop}, {crash:?}: {error}"));
             if let Ok(incarnation) = opened {
                 assert_eq!(dir.incarnation(), incarnation + 1, "{crash:?}");
             }

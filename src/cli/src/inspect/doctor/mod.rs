@@ -25,7 +25,7 @@ use serde_json::json;
 use site::Site;
 
 use super::status::headline;
-use crate::shell::files::NewFile;
+use crate::shell::files::{NewFile, node_data_in};
 use crate::shell::output::fold;
 use crate::shell::refusal::Refusal;
 use crate::{CliContext, CliError, CliResult, Exit, Page, Span, Tone};
@@ -64,7 +64,7 @@ pub(crate) async fn run(context: &mut CliContext<'_>, args: DoctorArgs) -> CliRe
     let mut logs = args.log_file;
     let (health, found, details) = if let Some(dir) = &args.data_dir {
         context.select.refuse(Refusal::NoNodeAsked)?;
-        let (found, report) = directory::examine(dir, context.select.config.as_deref())?;
+        let (found, report) = directory::examine(&node_data_in(dir), context.select.config.as_deref())?;
         page.line(Span::plain(super::wal::describe(&report).lines().next().unwrap_or_default()));
         (None, found, json!(report))
     } else if let Some(found) = damage_of_stopped_cluster(context)? {

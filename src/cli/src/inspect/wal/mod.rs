@@ -13,6 +13,7 @@ use consensusctl_wal::{
 use serde::Serialize;
 
 use crate::shell::cluster_files::ClusterFiles;
+use crate::shell::files::node_data_in;
 use crate::shell::refusal::Refusal;
 use crate::{CliContext, CliError, CliResult, Output};
 
@@ -92,6 +93,11 @@ fn directories(context: &mut CliContext<'_>, args: &DirArgs) -> CliResult<Vec<Pa
     Ok(dirs)
 }
 
+/// Like [`directories`], but looks into etcd's and embedded nodes' directories, which `wal clean` must refuse.
+fn node_directories(context: &mut CliContext<'_>, args: &DirArgs) -> CliResult<Vec<PathBuf>> {
+    Ok(directories(context, args)?.iter().map(|dir| node_data_in(dir)).collect())
+}
+
 fn chosen(context: &mut CliContext<'_>, args: &DirArgs) -> CliResult<Vec<PathBuf>> {
     if !args.dirs.is_empty() {
         context.select.refuse(Refusal::NamedDirectories)?;
@@ -112,7 +118,7 @@ struct Located<'a> {
 }
 
 fn inspect_all(context: &mut CliContext<'_>, args: &InspectArgs) -> CliResult {
-    for dir in directories(context, &args.dirs)? {
+    for dir in node_directories(context, &args.dirs)? {
         let identity = list_data_dir(&RealDisk, &dir).ok().and_then(|contents| contents.identity);
         let render = renderer(&identity.map_or_default(|identity| identity.protocol));
         if !context.out.is_json() {
@@ -173,7 +179,7 @@ fn show_entry(out: &mut Output, dir: &Path, entry: &InspectedEntry) -> CliResult
 
 fn verify_all(context: &mut CliContext<'_>, args: &DirArgs) -> CliResult {
     let mut reports = Vec::new();
-    let dirs = directories(context, args)?;
+    let dirs = node_directories(context, args)?;
     let bar = context.out.progress(dirs.len() as u64, "verifying data directories");
     for dir in dirs {
         reports.push(verify_data_dir(&dir, None)?);

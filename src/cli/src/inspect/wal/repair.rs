@@ -16,6 +16,7 @@ use serde::Serialize;
 
 use super::render::renderer;
 use crate::shell::cluster_files::ClusterFiles;
+use crate::shell::files::node_data_in;
 use crate::{CliContext, CliError, CliResult};
 
 /// How many characters of a record are shown. `wal inspect --records` shows all of them.
@@ -123,7 +124,7 @@ async fn signing_key(cluster: &mut Cluster, id: NodeId) -> CliResult<Option<Publ
 
 fn data_dir(context: &mut CliContext<'_>, files: &ClusterFiles, args: &RepairArgs) -> CliResult<PathBuf> {
     let dir = match &args.data_dir {
-        Some(dir) => dir.clone(),
+        Some(dir) => node_data_in(dir),
         None => files.data_dir(context, args.id)?,
     };
     std::path::absolute(&dir).map_err(|error| CliError::failed(format!("{}: {error}", dir.display())))

@@ -25,7 +25,7 @@ impl<'a> Network<'a> {
         let ids: BTreeSet<NodeId> = reports().map(|report| report.id).collect();
         let links =
             reports().flat_map(|to| to.measurements.links.iter().map(|link| ((link.peer, to.id), link)));
-        // Founders that wait for each other send no heartbeats, although their network works.
+        // Nodes that wait for each other send no heartbeats, although their network works.
         let links = links.filter(|(_, link)| link.dial_error != Some(DialError::Founding));
         let problems =
             reports().flat_map(|it| it.problems().into_iter().map(|problem| (it.id, problem.kind))).collect();

@@ -123,7 +123,7 @@ pub(super) fn causes(entry: &Entry, status: &ClusterStatus) -> Vec<String> {
         .map(|node| reachable.iter().filter(|other| !node.cut_off_from.contains(&other.id)).count());
     let mut links = status.reports().flat_map(|report| &report.measurements.links);
     if status.leader.is_none() && links.any(|link| link.dial_error == Some(DialError::Founding)) {
-        causes.push("a new cluster waits until all its founders have met".to_owned());
+        causes.push(DialError::Founding.to_string());
     } else if reachable.len() < needed {
         let there = reachable.len();
         let all = honest.len();
