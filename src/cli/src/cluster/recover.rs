@@ -152,7 +152,7 @@ fn next_steps(config: &Path, backup: &Path, args: &RecoverArgs, lacks_signatures
     if is_from_etcd_flags(config) {
         return format!(
             "to continue: stop all nodes for good, and start each with an empty --data-dir, a new --initial-cluster-token \
-             and, once, --restore {}",
+             and, once, --restore {}; several nodes need the same --bump-revision, so give all the one that the first suggests",
             backup.display()
         );
     }

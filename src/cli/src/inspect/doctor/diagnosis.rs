@@ -117,15 +117,6 @@ fn for_injected_fault(finding: &Finding, roster: &Roster) -> Option<Remedy> {
     })
 }
 
-/// Whether so many voters have lost their data that the rest are no quorum. Without one, none of them can catch up.
-fn has_too_few_intact_voters(status: &ClusterStatus) -> bool {
-    let voters = || status.nodes.iter().filter(|node| node.votes());
-    let is_catching_up =
-        |node: &ObservedNode| node.quarantine().is_none() && node.replica().is_some_and(|it| it.abstains);
-    let intact = voters().filter(|node| !is_catching_up(node)).count();
-    (intact as u64) < status.entry().quorum(voters().count() as u64)
-}
-
 /// The remedy for a finding that no injected fault explains.
 fn for_real_fault(finding: &Finding, status: &ClusterStatus) -> Remedy {
     // Files in another format are intact, however many nodes have them.
@@ -142,7 +133,7 @@ fn for_real_fault(finding: &Finding, status: &ClusterStatus) -> Remedy {
             };
             if status.nodes.iter().all(is_empty) {
                 Remedy::Initialize
-            } else if has_too_few_intact_voters(status) {
+            } else if status.has_too_few_intact_voters() {
                 Remedy::RescueDisks
             } else if status.findings.iter().any(is_gone) {
                 Remedy::RegainQuorumOrSalvage

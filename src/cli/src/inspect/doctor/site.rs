@@ -185,7 +185,11 @@ impl Site {
                 fix.then(dir.command("cluster down --yes")).then(layout.add_to(self.salvage()))
             }
             Self::Down(_) => fix.then(layout.add_to(self.salvage())),
-            Self::Hosts(_) => restore_on_hosts(self.salvage()),
+            Self::Hosts(_) => Fix::advise(
+                "start a new cluster from a backup, as in docs/how-to/backup.md; make one from the directories of all \
+                 nodes, with a --data-dir for each",
+            )
+            .then(self.salvage()),
         }
     }
 
@@ -194,7 +198,12 @@ impl Site {
     /// If the cluster runs on this machine, `layout` supplies the options for the new cluster.
     pub(super) fn rescue_memory(&self, id: &str, layout: &ClusterLayout<'_>) -> Fix {
         let save = self.save_memory(id);
-        let Some(dir) = self.dir() else { return restore_on_hosts(save) };
+        let Some(dir) = self.dir() else {
+            return Fix::advise(
+                "start a new cluster from a backup, as in docs/how-to/backup.md; before you stop any node, save one",
+            )
+            .then(save);
+        };
         let name = format!("{}-recovered", dir.name());
         let restore = dir.state_dir().command("backup restore").arg(BACKUP).option("--name", name);
         Fix::advise("start a new cluster with the data in memory")
@@ -222,11 +231,4 @@ impl ClusterLayout<'_> {
 /// The name of the systemd unit that runs a node.
 fn service(id: &str) -> String {
     format!("consensusctl@{id}")
-}
-
-fn restore_on_hosts(save: SuggestedCommand) -> Fix {
-    Fix::advise(
-        "start a new cluster from a backup, as in docs/how-to/backup.md; before you stop any node, save one",
-    )
-    .then(save)
 }

@@ -130,6 +130,8 @@ pub(super) fn causes(entry: &Entry, status: &ClusterStatus) -> Vec<String> {
         causes.push(format!("no quorum: {there} of {all} {who} reachable, {needed} needed"));
     } else if status.leader.is_none() && together.max().unwrap_or_default() < needed {
         causes.push(format!("no quorum: no {needed} {who} can reach each other"));
+    } else if status.leader.is_none() && status.has_too_few_intact_voters() {
+        causes.push("no quorum: too many nodes have lost their data, or have an older copy of it".to_owned());
     } else if status.leader.is_none() {
         causes.push(format!("no {word} has a quorum"));
     }

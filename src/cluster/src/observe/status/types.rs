@@ -236,6 +236,15 @@ impl ClusterStatus {
         sound as u64 >= self.entry().quorum(voters().count() as u64)
     }
 
+    /// Whether so many voters are catching up that the rest are no quorum. Without a quorum, none of them can finish.
+    pub fn has_too_few_intact_voters(&self) -> bool {
+        let voters = || self.nodes.iter().filter(|node| node.votes());
+        let is_catching_up =
+            |node: &ObservedNode| node.quarantine().is_none() && node.replica().is_some_and(|it| it.abstains);
+        let intact = voters().filter(|node| !is_catching_up(node)).count();
+        (intact as u64) < self.entry().quorum(voters().count() as u64)
+    }
+
     /// Returns the nodes whose memory may hold the last copy of an acknowledged write.
     ///
     /// These are the nodes that have lost files, if the voters with intact data no longer form a quorum.
