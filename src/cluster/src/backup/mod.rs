@@ -213,8 +213,11 @@ fn all_revocations(dirs: &BTreeMap<NodeId, PathBuf>) -> Result<Bytes> {
     for dir in dirs.values().filter(|dir| dir.read_dir().is_ok()) {
         let list = read_revocations(&RealDisk, dir).map_err(|_| {
             let file = dir.join("revocations");
-            Error::failed(format!("a revoked certificate might get in again: {} cannot be read", file.display()))
-                .hint("leave that directory out; or remove the file, and revoke the certificates again after the restore")
+            Error::failed(format!(
+                "a revoked certificate might get in again: {} cannot be read",
+                file.display()
+            ))
+            .hint("remove that file, and revoke the certificates again after the restore")
         })?;
         all.merge(&Revocations::from_entries(&list));
     }
