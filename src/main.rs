@@ -31,15 +31,15 @@ const TIGHT_BUDGET_BYTES: usize = 512 << 20;
 /// addresses.
 const SMALL_HEAP_BYTES: usize = 256 << 20;
 
-/// Periodically makes the allocator return unused memory to the operating system. Never returns.
+/// Makes the allocator return unused memory to the operating system: periodically, and when calls have freed much.
+/// Never returns.
 ///
 /// On its own, the allocator does this only during later deallocations. A node that goes idle after a restart or a
 /// burst of writes would therefore stay at its peak memory use.
 fn return_free_memory() {
     loop {
-        #[expect(clippy::disallowed_methods, reason = "this thread has nothing else to do")]
-        thread::sleep(PURGE_DELAY);
-        mimalloc::collect(false);
+        let is_urgent = consensusctl_cli::wait_for_freed_call_memory(PURGE_DELAY);
+        mimalloc::collect(is_urgent);
     }
 }
 

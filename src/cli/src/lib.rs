@@ -42,7 +42,7 @@ use cluster::migrate::{export, import};
 use cluster::{backup, gateway, member, node, supervisor, upgrade};
 use consensusctl_node::worker_threads;
 use consensusctl_playground::Offer;
-pub use consensusctl_server::memory_budget;
+pub use consensusctl_server::{memory_budget, wait_for_freed_call_memory};
 use consensusctl_server::registry;
 use consensusctl_server::registry::Entry;
 use consensusctl_sim::Simulator;

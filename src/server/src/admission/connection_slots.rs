@@ -17,7 +17,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, Condvar, LazyLock, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use consensusctl_kv::MAX_RESULT_BYTES;
@@ -48,6 +48,22 @@ pub fn limit_call_memory(bytes: u64) {
         .store(usize::try_from(bytes).unwrap_or(usize::MAX), Ordering::Relaxed);
 }
 
+/// Blocks until calls have freed a quarter of their memory, or until `timeout` has passed. Returns whether they have.
+///
+/// A program's allocator should then return its free memory to the system at once. Calls of another size cannot reuse
+/// that memory, so each new kind of load would add the whole limit to the process again.
+pub fn wait_for_freed_call_memory(timeout: Duration) -> bool {
+    let (has_fallen, changed) = &FALLEN;
+    let waited = changed.wait_timeout_while(lock(has_fallen), timeout, |has_fallen| !*has_fallen);
+    std::mem::take(&mut *waited.expect("no panic while the lock is held").0)
+}
+
+static FALLEN: (Mutex<bool>, Condvar) = (Mutex::new(false), Condvar::new());
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().expect("no panic while the lock is held")
+}
+
 /// The memory in bytes that a connection may hold without ever being throttled.
 ///
 /// Above this amount, a connection is read slowly if it also holds more than an equal share, and less than a quarter of
@@ -71,6 +87,8 @@ struct SlotPool {
     freed: Notify,
     /// How much memory all connections hold together.
     held: AtomicUsize,
+    /// The most that they have held since [`wait_for_freed_call_memory`] was last woken.
+    peak: AtomicUsize,
     /// Notified when memory becomes free.
     memory_freed: Notify,
     /// How much memory all connections may hold together, in bytes.
@@ -146,6 +164,7 @@ impl ConnectionSlots {
             open,
             freed: Notify::new(),
             held: AtomicUsize::new(0),
+            peak: AtomicUsize::new(0),
             memory_freed: Notify::new(),
             results: OnceLock::new(),
             limit: AtomicUsize::new(default_call_memory(memory_budget())),
@@ -154,7 +173,7 @@ impl ConnectionSlots {
     }
 
     fn lock(&self) -> MutexGuard<'_, OpenConnections> {
-        self.0.open.lock().expect("no panic while the lock is held")
+        lock(&self.0.open)
     }
 
     /// How much memory all connections together may hold, in bytes.
@@ -330,13 +349,6 @@ impl ConnectionMemory {
         held
     }
 
-    /// Counts `bytes` towards the member's memory quota if the connection belongs to a cluster member.
-    ///
-    /// Returns `None` for a client's connection. Use this for memory that is limited separately for clients.
-    pub(crate) fn hold_if_member(&self, bytes: usize) -> Option<HeldMemory> {
-        self.state.account.get().map(|_| self.hold(bytes))
-    }
-
     /// Takes a call off the rate limit, if the connection belongs to a member.
     pub(crate) fn refund_call(&self) {
         if let Some(account) = self.state.account.get() {
@@ -433,6 +445,15 @@ impl HeldMemory {
             slots.lock().evict_largest(slots.limit());
         } else if bytes < self.bytes {
             slots.0.memory_freed.notify_one();
+        }
+        let peak = slots.0.peak.load(Ordering::Relaxed);
+        let has_fallen = peak.saturating_sub(all) > slots.limit() / 4;
+        if all > peak || has_fallen {
+            slots.0.peak.store(all, Ordering::Relaxed);
+        }
+        if has_fallen {
+            *lock(&FALLEN.0) = true;
+            FALLEN.1.notify_one();
         }
         self.bytes = bytes;
     }

@@ -157,12 +157,23 @@ async fn refuse(
     Ok(message.freeze())
 }
 
+/// A watch that has yet to be created.
+struct NewWatch {
+    request: WatchRequest,
+    held: Option<HeldMemory>,
+}
+
+/// The memory that a watch takes, in bytes.
+fn memory_of(request: &WatchRequest) -> usize {
+    WATCH_BYTES + request.keys.key.len() + request.keys.range_end.len()
+}
+
 /// What a watch holds until it ends.
 struct WatchGuards {
     _keys: FollowedKeys,
     /// The watch's share of the port's memory for watches.
     _share: Share,
-    /// The watch's share of a member's memory quota.
+    /// The watch's memory, which counts towards its connection.
     _held: Option<HeldMemory>,
     /// The watch's entry in the count of open watches.
     _count: Arc<()>,
@@ -201,11 +212,11 @@ struct WatchSession {
     queued: Option<HeldMemory>,
     service: Arc<SharedService>,
     caller: Caller,
-    /// A client request that is on hold, and the check that must finish first.
+    /// A request for a watch that is on hold, and the check that must finish first.
     ///
     /// The check verifies that the client may read the keys, and waits until this server has all changes that the
     /// client may have seen.
-    waiting: Option<(RequestUnion, PendingCheck)>,
+    waiting: Option<(NewWatch, PendingCheck)>,
     _permit: Share,
 }
 
@@ -359,9 +370,9 @@ impl WatchSession {
                 }
             }
             admitted = admitted(&mut self.waiting) => match admitted? {
-                (request, Ok(check)) => {
+                (watch, Ok(check)) => {
                     self.stream.on_admitted(&check);
-                    self.carry_out(request);
+                    self.create(watch);
                 }
                 (_, Err(why)) => {
                     let events = self.events();
@@ -391,12 +402,25 @@ impl WatchSession {
     }
 
     fn on_request(&mut self, request: RequestUnion) {
-        let RequestUnion::CreateRequest(create) = &request else { return self.carry_out(request) };
+        match request {
+            RequestUnion::CreateRequest(create) => self.begin_check(watch_request(&create)),
+            RequestUnion::CancelRequest(cancel) => {
+                self.events();
+                self.stream.watches.cancel(cancel.watch_id);
+                self.permits.remove(&cancel.watch_id);
+            }
+            RequestUnion::ProgressRequest(_) => self.stream.watches.request_progress(),
+        }
+    }
+
+    /// Puts the request for a watch on hold until its check has passed.
+    fn begin_check(&mut self, request: WatchRequest) {
+        let held = self.caller.hold(memory_of(&request));
         // The client may already know about changes that have not arrived here. A watch from now on must not return
         // these, and no watch begins at an earlier revision than the client has seen.
         let events = self.events();
-        let check = WatchAccess::before_creating(watch_request(create).keys, &events);
-        let has_arrived = (1..=events.through()).contains(&create.start_revision);
+        let check = WatchAccess::before_creating(request.keys.clone(), &events);
+        let has_arrived = (1..=events.through()).contains(&request.start_revision);
         let synced = (!has_arrived).then(|| self.subscription.sync());
         let service = Arc::clone(&self.service);
         let caller = self.caller.clone();
@@ -409,30 +433,17 @@ impl WatchSession {
                 Err(status) => store_error_of(&status).map(Err).ok_or(status),
             }
         };
-        self.waiting = Some((request, Box::pin(run_apart(admission))));
+        self.waiting = Some((NewWatch { request, held }, Box::pin(run_apart(admission))));
     }
 
-    fn carry_out(&mut self, request: RequestUnion) {
-        match request {
-            RequestUnion::CreateRequest(create) => self.create(watch_request(&create)),
-            RequestUnion::CancelRequest(cancel) => {
-                self.events();
-                self.stream.watches.cancel(cancel.watch_id);
-                self.permits.remove(&cancel.watch_id);
-            }
-            RequestUnion::ProgressRequest(_) => self.stream.watches.request_progress(),
-        }
-    }
-
-    fn create(&mut self, request: WatchRequest) {
+    fn create(&mut self, NewWatch { request, held }: NewWatch) {
         let keys = self.subscription.follow(request.keys.clone());
         let events = self.events();
-        let bytes = WATCH_BYTES + request.keys.key.len() + request.keys.range_end.len();
+        let bytes = memory_of(&request);
         let Some(permit) = self.service.admission.streams.watch_memory.take(&self.holder, bytes) else {
             return self.stream.watches.refuse(WatchError::NoMemory, &events);
         };
         if let Some(id) = self.stream.watches.create(request, &events) {
-            let held = self.caller.hold_if_member(bytes);
             let count = Arc::clone(&self.service.activity.watches);
             self.permits.insert(id, WatchGuards { _keys: keys, _share: permit, _held: held, _count: count });
         }
@@ -449,8 +460,8 @@ fn look(subscription: &Subscription, watches: &mut Watches) -> EventBuffer {
 /// Waits for the permission check of the request in `waiting`, and returns the request with the check's result. Never
 /// completes if `waiting` is `None`.
 async fn admitted(
-    waiting: &mut Option<(RequestUnion, PendingCheck)>,
-) -> Result<(RequestUnion, Result<WatchCheck, KvError>), Status> {
+    waiting: &mut Option<(NewWatch, PendingCheck)>,
+) -> Result<(NewWatch, Result<WatchCheck, KvError>), Status> {
     let Some((_, admission)) = waiting else { return std::future::pending().await };
     let admitted = admission.await?;
     match waiting.take() {
