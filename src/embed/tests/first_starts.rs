@@ -6,9 +6,12 @@ use std::fs;
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 use consensusctl_embed::{Cluster, Node, NodeOptions, Protocol, StateMachine};
+use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Flag(bool);
@@ -39,14 +42,18 @@ async fn set_up(cluster: &Cluster, hosts: &Path, id: u64) -> Node<Flag> {
     Node::join(invitation, dir, NodeOptions::default()).await.unwrap()
 }
 
-/// Creates a cluster with the members' directories in `hosts`, and starts all members.
-async fn found(protocol: Protocol, size: u64, hosts: &Path) -> (Cluster, Vec<Node<Flag>>) {
+fn create(protocol: Protocol, size: u64, hosts: &Path) -> Cluster {
     // A host of its own keeps other tests from the ports while a node is down. Only Linux has such hosts.
     let [a, b] = [(); 2].map(|()| rand::random_range(1..=254));
     let host = if cfg!(target_os = "linux") { format!("127.79.{a}.{b}") } else { "127.0.0.1".to_owned() };
     let ports: Vec<_> = (0..size).map(|_| TcpListener::bind((&*host, 0)).unwrap()).collect();
     let addresses: Vec<_> = ports.into_iter().map(|port| port.local_addr().unwrap().to_string()).collect();
-    let cluster = Cluster::create::<Flag>(hosts.join("operator"), protocol, &addresses).unwrap();
+    Cluster::create::<Flag>(hosts.join("operator"), protocol, &addresses).unwrap()
+}
+
+/// Creates a cluster with the members' directories in `hosts`, and starts all members.
+async fn found(protocol: Protocol, size: u64, hosts: &Path) -> (Cluster, Vec<Node<Flag>>) {
+    let cluster = create(protocol, size, hosts);
     let mut nodes = Vec::new();
     for id in 1..=size {
         nodes.push(set_up(&cluster, hosts, id).await);
@@ -163,4 +170,23 @@ async fn a_named_marker_keeps_even_a_sole_member_from_serving_an_older_copy() {
 
     copy(copies.path(), hosts.path(), [1]);
     assert!(open_with_marker().await.query(&()).await.is_err(), "it serves the older copy");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_call_that_a_sole_founder_cannot_serve_yet_gets_its_whole_timeout() {
+    const TIMEOUT: Duration = Duration::from_millis(500);
+
+    let hosts = tempfile::tempdir().unwrap();
+    let cluster = create(Protocol::Raft, 1, hosts.path());
+    let mut options = NodeOptions::default();
+    options.request_timeout = TIMEOUT;
+    let node = Node::<Flag>::join(cluster.invitation(1), hosts.path().join("1"), options).await.unwrap();
+    let call = async |number: u32| {
+        tokio::time::sleep(TIMEOUT / 4 * number).await;
+        let began = Instant::now();
+        node.execute(&()).await.err().map(|_| began.elapsed())
+    };
+    let refused_after: Vec<_> = join_all((0..8).map(call)).await.into_iter().flatten().collect();
+    assert!(refused_after.iter().all(|wait| *wait >= TIMEOUT), "{refused_after:?}");
+    node.ready().await.unwrap();
 }

@@ -123,8 +123,8 @@ struct InputBatch<P: Protocol, M: StateMachine> {
 }
 
 impl<P: Wire, M: StateMachine> Core<P, M> {
-    /// Answers only control requests until the node has its `proof`, and returns the other requests. Those are refused
-    /// after each `timeout`.
+    /// Answers only control requests until the node has its `proof`, and returns the other requests. A request that has
+    /// waited for `timeout` is refused.
     pub(crate) async fn await_proof(
         &mut self,
         proof: impl Future<Output = ()>,
@@ -132,24 +132,23 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         timeout: Duration,
     ) -> Vec<CoreRequest<M>> {
         let mut proof = pin!(proof);
-        let mut expiry = pin!(sleep(timeout));
-        let mut waiting = Vec::new();
+        let mut waiting = VecDeque::new();
         loop {
+            let deadline = waiting.front().map(|(deadline, _)| *deadline);
             tokio::select! {
                 biased;
                 () = &mut proof => break,
-                () = &mut expiry => {
-                    self.refuse(std::mem::take(&mut waiting));
-                    expiry.set(sleep(timeout));
+                () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
+                    self.refuse(waiting.pop_front().map(|(_, request)| request));
                 }
                 Some(request) = inputs.requests.recv() => match request {
                     CoreRequest::Control(request) => self.answer_control(request),
-                    request => waiting.push(request),
+                    request => waiting.push_back((Instant::now() + timeout, request)),
                 },
             }
         }
         self.awaits_proof = false;
-        waiting
+        waiting.into_iter().map(|(_, request)| request).collect()
     }
 
     /// Runs the core until its inputs are closed, or until it is dropped. `requests` have arrived already.
@@ -384,7 +383,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
     }
 
     /// Answers the control requests among `requests`, and rejects the client calls.
-    fn refuse(&mut self, requests: Vec<CoreRequest<M>>) {
+    fn refuse(&mut self, requests: impl IntoIterator<Item = CoreRequest<M>>) {
         let refusal = Rejection { reason: RejectReason::NoLeader, never_executed: true, leader: None };
         for request in requests {
             match request {
