@@ -190,7 +190,7 @@ impl Remedy {
                  for a new cluster, run on each host",
             )
             .then(SuggestedCommand::new("node init")),
-            Self::RegainQuorum => Fix::advise("fix the other findings and what `status` says of each node, and the cluster serves again by itself"),
+            Self::RegainQuorum => Fix::advise("fix the other findings, and what `status` says of each node"),
             Self::RegainQuorumOrSalvage => {
                 let best = longest_log
                     .map_or_default(|id| format!(" (of those that answer, node {id} has the most data)"));

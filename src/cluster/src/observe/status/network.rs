@@ -25,8 +25,6 @@ impl<'a> Network<'a> {
         let ids: BTreeSet<NodeId> = reports().map(|report| report.id).collect();
         let links =
             reports().flat_map(|to| to.measurements.links.iter().map(|link| ((link.peer, to.id), link)));
-        // Nodes that wait for each other send no heartbeats, although their network works.
-        let links = links.filter(|(_, link)| link.dial_error != Some(DialError::Founding));
         let problems =
             reports().flat_map(|it| it.problems().into_iter().map(|problem| (it.id, problem.kind))).collect();
         Self {
@@ -42,6 +40,12 @@ impl<'a> Network<'a> {
         let silent = |link| self.links.get(&link).filter(|it| !it.is_heard());
         silent((from, to))
             .is_some_and(|it| !it.packets_arrive || silent((to, from)).is_none_or(|back| back.packets_arrive))
+    }
+
+    /// Whether the network is to blame if this link is cut. It is not if either end has an answer from the other.
+    fn is_unanswered(&self, (from, to): Link) -> bool {
+        let error = |link| self.links.get(link)?.dial_error.as_ref();
+        ![(from, to), (to, from)].iter().filter_map(error).any(DialError::is_answer)
     }
 
     /// Whether the cluster's own transfers fill the link in this direction, according to either end.
@@ -79,11 +83,14 @@ impl<'a> Network<'a> {
     pub(super) fn findings(&self) -> Vec<Finding> {
         let groups = self.groups();
         let mut findings = Vec::new();
-        if let Some((_, smaller_groups)) = groups.split_last() {
+        if let Some((largest, smaller_groups)) = groups.split_last() {
             let cut_off: Vec<NodeId> = smaller_groups.iter().flatten().copied().collect();
+            let is_split =
+                cut_off.iter().any(|id| largest.iter().any(|other| self.is_unanswered((*id, *other))));
             match cut_off[..] {
-                [] => {}
-                [id] => findings.push(self.isolation_of(id)),
+                [id] if let Some(refusal) = self.refusal_of(id) => findings.push(refusal),
+                _ if !is_split => {}
+                [node] => findings.push(Finding::Isolated { node, refusal: None }),
                 _ => findings.push(Finding::Partition { groups: groups.clone() }),
             }
         }
@@ -100,6 +107,7 @@ impl<'a> Network<'a> {
                 faulty.entry(FindingKind::FlappingLink).or_default().push(flapping);
             }
             let symptom = match (self.is_cut((from, to)), self.is_cut((to, from))) {
+                (true, _) if !self.is_unanswered((from, to)) => continue,
                 (true, true) if from < to && is_within_group => LinkSymptom::Cut,
                 (true, false) => LinkSymptom::OneWayCut,
                 (false, false)
@@ -163,19 +171,19 @@ impl<'a> Network<'a> {
 
     /// Diagnoses why `node` is cut off from all other nodes, based on the errors that they get when they connect to it.
     ///
-    /// Returns `Finding::Untrusted` for a certificate problem, and `Finding::Isolated` otherwise.
-    fn isolation_of(&self, node: NodeId) -> Finding {
+    /// Returns `Finding::Untrusted` for a certificate problem, `Finding::Isolated` for another refusal, and else `None`.
+    fn refusal_of(&self, node: NodeId) -> Option<Finding> {
         let mut refusal = None;
         for link in self.links.values().filter(|link| link.peer == node) {
             match &link.dial_error {
                 Some(DialError::Tls(problem)) if problem.is_about_certificate() => {
-                    return Finding::Untrusted { node, problem: problem.clone() };
+                    return Some(Finding::Untrusted { node, problem: problem.clone() });
                 }
                 Some(error) if error.is_refusal() => refusal = Some(error.clone()),
                 _ => {}
             }
         }
-        Finding::Isolated { node, refusal }
+        refusal.is_some().then_some(Finding::Isolated { node, refusal })
     }
 
     /// The finding that a node's clock is wrong, if the clock differs from the clocks of most peers.

@@ -121,8 +121,9 @@ pub(super) fn causes(entry: &Entry, status: &ClusterStatus) -> Vec<String> {
     let together = reachable
         .iter()
         .map(|node| reachable.iter().filter(|other| !node.cut_off_from.contains(&other.id)).count());
-    let mut links = status.reports().flat_map(|report| &report.measurements.links);
-    if status.leader.is_none() && links.any(|link| link.dial_error == Some(DialError::Founding)) {
+    let links = || status.reports().flat_map(|report| &report.measurements.links);
+    let errors = || links().filter_map(|link| link.dial_error.as_ref());
+    if status.leader.is_none() && errors().any(|error| *error == DialError::Founding) {
         causes.push(DialError::Founding.to_string());
     } else if reachable.len() < needed {
         let there = reachable.len();
@@ -132,6 +133,10 @@ pub(super) fn causes(entry: &Entry, status: &ClusterStatus) -> Vec<String> {
         causes.push(format!("no quorum: no {needed} {who} can reach each other"));
     } else if status.leader.is_none() && status.has_too_few_intact_voters() {
         causes.push("no quorum: too many nodes have lost their data, or have an older copy of it".to_owned());
+    } else if status.leader.is_none()
+        && let Some(refusal) = errors().find(|error| error.is_refusal())
+    {
+        causes.push(format!("no {word} has a quorum, and links are refused: {refusal}"));
     } else if status.leader.is_none() {
         causes.push(format!("no {word} has a quorum"));
     }

@@ -1,6 +1,6 @@
 use consensusctl_core::{Attack, Conviction, PeerStatus, Role, Suspicion};
 use consensusctl_protocols::{pbft, raft};
-use consensusctl_telemetry::LinkReport;
+use consensusctl_telemetry::{DialError, LinkReport};
 
 use super::samples::*;
 use super::*;
@@ -451,6 +451,46 @@ fn linked(round_trip_ms: fn(u64, u64) -> u64) -> Vec<SampleNode> {
         }
     }
     nodes
+}
+
+#[test]
+fn the_network_is_blamed_only_for_links_on_which_neither_end_has_an_answer() {
+    let reason = || "another backup".to_owned();
+    let errors = [
+        (DialError::Disconnected { reason: reason() }, true),
+        (DialError::Founding, false),
+        (DialError::PeerRejected { reason: reason() }, false),
+        (DialError::RejectedByPeer { reason: reason() }, false),
+    ];
+    // Which node does not hear which peer: one direction, one link, one node, two halves, and all.
+    let shapes: [fn(u64, u64) -> bool; 5] = [
+        |node, peer| (node, peer) == (4, 1),
+        |node, peer| node + peer == 7,
+        |node, peer| node == 4 || peer == 4,
+        |node, peer| (node > 2) != (peer > 2),
+        |_, _| true,
+    ];
+    for (error, is_blamed) in errors {
+        for (shape, is_silent) in shapes.into_iter().enumerate() {
+            let mut nodes = linked(|_, _| 1);
+            for (id, node) in (1..=4).zip(&mut nodes) {
+                for link in report(node).measurements.links.iter_mut().filter(|it| is_silent(id, it.peer.0)) {
+                    link.silent_ms = 9000;
+                    link.dial_error = (id > link.peer.0).then(|| error.clone());
+                }
+            }
+            let blames_network = |finding: &Finding| {
+                matches!(
+                    finding,
+                    Finding::Isolated { refusal: None, .. }
+                        | Finding::Partition { .. }
+                        | Finding::FaultyLinks { .. }
+                )
+            };
+            let findings = status_of(nodes).findings;
+            assert_eq!(findings.iter().any(blames_network), is_blamed, "{error:?} in {shape}: {findings:?}");
+        }
+    }
 }
 
 #[test]
