@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 
 use consensusctl_cluster::{free_ports, read_backup};
 use consensusctl_core::{NodeId, Scheme, SecretKey};
-use consensusctl_engine::{write_attestation, write_backup};
+use consensusctl_engine::{BackupOrigin, write_attestation, write_backup};
 
 use crate::support::{Lab, Mode, Running, eventually, files, free_port, signal};
 
@@ -206,14 +206,23 @@ fn a_backup_is_verified_with_only_the_bootstrap_members() {
     fs::copy(&bootstrap, path("new.toml")).unwrap();
     lab.run(&["cluster", "new", "--replace-id", &path("new.toml")]).ok();
     let key = lab.operator().with_file_name("node-1.key").display().to_string();
-    let is_refused = |local_error: &str, host_error: &str| {
-        let expected = |error| format!("error: {error}; nothing was restored\nhint: …--unverified");
-        lab.run(&["backup", "restore", &path("forged"), "--name", "new"]).fails(1, &expected(local_error));
+    let expected = |error: &str| format!("error: {error}; nothing was restored\nhint: …--unverified");
+    let is_refused_on_host = |file: &str, error: &str| {
         let on_host =
             ["--config", &path("new.toml"), "--id", "1", "--key", &key, "--state-dir", &path("elsewhere")];
-        lab.run(&[&["backup", "restore", &path("forged")], &on_host[..]].concat())
-            .fails(1, &expected(host_error));
+        lab.run(&[&["backup", "restore", &path(file)], &on_host[..]].concat()).fails(1, &expected(error));
     };
+    let is_refused = |local_error: &str, host_error: &str| {
+        lab.run(&["backup", "restore", &path("forged"), "--name", "new"]).fails(1, &expected(local_error));
+        is_refused_on_host("forged", host_error);
+    };
+    // A forger gains nothing by passing the file off as one of those that are never signed.
+    let origin = BackupOrigin { may_be_behind: true, ..state.origin.clone() };
+    write_backup(&origin, &*state.state.snapshot(), &mut fs::File::create(path("behind")).unwrap()).unwrap();
+    fs::copy("tests/release/fixtures/format-7-raft.backup", path("raft")).unwrap();
+    for file in ["behind", "raft"] {
+        is_refused_on_host(file, "the backup is not signed");
+    }
     is_refused("the backup is not signed", "the backup is not signed");
     write_attestation(&read(&second).attestation.unwrap(), &mut forged).unwrap();
     verify(&path("forged"))

@@ -510,8 +510,11 @@ fn one_surviving_disk_is_enough_whether_or_not_its_node_runs() {
             .fails(2, "error: … both belong to node 1");
 
         fs::copy(site.path("keys/authority.crt"), site.path("old.crt")).unwrap();
+        let trust = if protocol == "pbft" { " --unverified" } else { "" };
         let restore = |id| {
-            format!("backup restore recovered.backup --disable-auth --config hosts/node-{id}/cluster.toml")
+            format!(
+                "backup restore recovered.backup{trust} --disable-auth --config hosts/node-{id}/cluster.toml"
+            )
         };
         site.run(&restore(1)).fails(2, "error: the backup is of this cluster, …\nhint: …--replace-id…");
         site.ok("cluster new --replace-id cluster.toml");

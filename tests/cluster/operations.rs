@@ -63,7 +63,7 @@ impl Hosts {
 
     fn install(&mut self, id: u64, how: &str) {
         copy(&host_folder(&self.config, id), &self.path(id, ""));
-        self.start(id, &[how]);
+        self.start(id, &how.split(' ').collect::<Vec<_>>());
     }
 
     fn start(&mut self, id: u64, more: &[&str]) {
@@ -291,8 +291,8 @@ fn a_backup_is_restored_to_several_hosts() {
     let old = Hosts::new("raft", 1);
     let backup = old.lab.dir.path().join("backup").display().to_string();
     old.run(&["backup", "save", &backup]).ok();
-    for protocol in ["raft", "pbft"] {
-        let mut hosts = Hosts::with(protocol, 4, &format!("--restore={backup}"));
+    for (protocol, trust) in [("raft", ""), ("pbft", " --unverified")] {
+        let mut hosts = Hosts::with(protocol, 4, &format!("--restore={backup}{trust}"));
         assert_eq!(hosts.get(), "1");
         hosts.wait_until_healthy();
         let members = hosts.run(&["member", "list", "--output", "json"]).ok().json();

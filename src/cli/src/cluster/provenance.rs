@@ -46,26 +46,21 @@ impl ProvenanceArgs {
         target: Option<&ClusterConfig>,
     ) -> CliResult {
         let cluster_id = backup.origin.cluster_id;
-        let source = if let Some(file) = &self.signed_by {
-            ClusterConfig::load(file)?
-        } else if !should_be_signed(backup) {
-            return Ok(());
-        } else if let Some(config) = context.known_config(cluster_id) {
-            config
-        } else if let Some(target) = target.filter(|target| target.entry().signs) {
-            // `cluster new --replace-id` keeps the members' keys.
-            ClusterConfig { cluster_id, ..target.clone() }
-        } else {
-            context.out.warn(
-                "the backup's signatures were not checked, because its cluster is not known here: name its \
-                 configuration with --signed-by",
-            );
+        let saved = context.known_config(cluster_id).filter(|_| should_be_signed(backup));
+        // `cluster new --replace-id` keeps the members' keys. They are used whatever the file claims to be, because a
+        // forger could remove its signatures.
+        let own = target.filter(|it| it.entry().signs).map(|it| ClusterConfig { cluster_id, ..it.clone() });
+        let named = self.signed_by.as_deref().map(ClusterConfig::load).transpose()?;
+        let Some(source) = named.or(saved).or(own) else {
+            if backup.attestation.is_some() {
+                context.out.note("the backup's signatures were not checked: name its cluster's configuration with --signed-by");
+            }
             return Ok(());
         };
         let signers = check_attestation(&source, backup).map_err(|error| {
             CliError::failed(format!("{}; nothing was restored", error.message)).hint(
-                "if other keys have signed it, pass the configuration of that time with --signed-by \
-                 FILE; if you trust the file anyway, as one from `cluster recover`, pass --unverified",
+                "if other keys have signed it, pass the configuration of that time with --signed-by FILE; if you \
+                 trust the file anyway, as one from Raft, etcd or `cluster recover`, pass --unverified",
             )
         })?;
         context.out.note(&format!("the backup is signed by {}", node_list(&signers)));
