@@ -98,7 +98,7 @@ pub use consensusctl_scenario::{
 };
 pub use consensusctl_server::usable_memory;
 pub use error::{Error, ErrorKind, Result, needs_supervisor};
-pub use etcd_flags::{EtcdFlags, EtcdNode, has_objection, is_from_etcd_flags};
+pub use etcd_flags::{EtcdFlags, EtcdNode, has_objection, is_from_etcd_flags, node_data_in};
 pub use faults::assignment::{Adversaries, AdversaryChoice, outside_fault_model};
 pub use faults::attack::attack_for;
 pub use faults::node_list;

@@ -24,7 +24,7 @@ use consensusctl_node::{
 };
 use consensusctl_pbft::Pbft;
 use consensusctl_raft::Raft;
-use consensusctl_wal::{DiskFault, WalOptions};
+use consensusctl_wal::{DiskFault, EMBEDDED_DATA, WalOptions};
 use tokio::sync::{oneshot, watch};
 use tokio::task::{JoinHandle, spawn_blocking};
 
@@ -37,7 +37,6 @@ use crate::service::Service;
 const INCOMING: &str = "incoming.json";
 const INVITATION: &str = "invitation.json";
 const MEMBER: &str = "member.json";
-const DATA: &str = "data";
 
 /// How often a node looks whether it is ready, or has been quarantined.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -365,7 +364,7 @@ impl Starter {
     }
 
     fn cannot_start(&self, error: &node::StartError) -> Error {
-        let data = self.dir.join(DATA);
+        let data = self.dir.join(EMBEDDED_DATA);
         if self.dir.join(MEMBER).exists() && !consensusctl_wal::holds_data(&consensusctl_wal::RealDisk, &data)
         {
             return Error::file(&data, "the member has lost its data, and must be replaced by a new member");
@@ -409,7 +408,7 @@ impl Starter {
             credentials: self.credentials.clone(),
             clients: ClientPolicy::Certificate,
             keys: self.identity.keys(),
-            data_dir: self.dir.join(DATA),
+            data_dir: self.dir.join(EMBEDDED_DATA),
             create: is_new.then_some(data_id),
             launch: node::Launch::Configured,
             // Copies of the directories are the only backup that the library has.

@@ -81,7 +81,7 @@ pub use directory::revocations::{read_revocations, write_revocations};
 pub use directory::rollback_marker::{IncarnationStart, Lineage, OwnMarker, RollbackMarker};
 pub use directory::small_file::final_name;
 pub use directory::spent_key::{is_spent, mark_spent};
-pub use directory::{DataDir, RESULTS, RUNS, holds_data, read_identity};
+pub use directory::{DataDir, EMBEDDED_DATA, RESULTS, RUNS, holds_data, read_identity};
 pub use disk::{
     Crash, Disk, DiskCounters, DiskFault, DiskFaults, DiskFile, DiskLock, DurableFile, FaultyDisk, OpenMode,
 };

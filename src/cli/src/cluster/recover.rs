@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use consensusctl_cluster::config::{ClusterConfig, Draft};
-use consensusctl_cluster::{ClusterDir, RevisionBump, StateDir, is_from_etcd_flags, salvage};
+use consensusctl_cluster::{ClusterDir, RevisionBump, StateDir, is_from_etcd_flags, node_data_in, salvage};
 use consensusctl_core::text::{counted, joined};
 use consensusctl_core::{Incomplete, NodeId, SuggestedCommand, Tally};
 use consensusctl_engine::Salvage;
@@ -17,7 +17,7 @@ use consensusctl_wal::{Identity, RealDisk, WalError, directory_owner, in_use, ol
 
 use super::launch::{NewClusterArgs, write_new, write_temporary};
 use crate::shell::cluster_files::ClusterFiles;
-use crate::shell::files::{NewFile, node_data_in};
+use crate::shell::files::NewFile;
 use crate::shell::select::{Selection, default_data_dir};
 use crate::{CliContext, CliError, CliResult};
 
@@ -89,10 +89,10 @@ pub(crate) async fn run(context: &mut CliContext<'_>, args: &RecoverArgs) -> Cli
         context
             .out
             .result(&serde_json::json!({"file": out, "revision": revision, "complete": complete}), &text)?;
-        let lacks_signatures = complete && config.entry().signs;
+        let signs = config.entry().signs;
         if !files.are_all_here() {
-            context.out.note(&next_steps(&file, out, args, lacks_signatures));
-        } else if lacks_signatures {
+            context.out.note(&next_steps(&file, out, args, signs));
+        } else if signs {
             context
                 .out
                 .note("no replica has signed this file: restore it with `backup restore --unverified`");

@@ -5,21 +5,12 @@ use std::io::{self, ErrorKind, IsTerminal as _, Write as _};
 use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
 
-use consensusctl_wal::{RealDisk, holds_data};
 use tempfile::NamedTempFile;
 
 use crate::{CliError, CliResult, Output};
 
 pub(crate) fn is_standard(path: &Path) -> bool {
     path.as_os_str() == "-"
-}
-
-/// The folder with a node's log and snapshots, for a data directory as users know it. etcd's `--data-dir` and the directory
-/// of an embedded node have that folder further down.
-pub(crate) fn node_data_in(dir: &Path) -> PathBuf {
-    let below = ["member/consensusctl/node", "consensusctl/node", "node", "data"].map(|path| dir.join(path));
-    let mut places = [dir.to_owned()].into_iter().chain(below);
-    places.find(|place| place.is_dir() && holds_data(&RealDisk, place)).unwrap_or_else(|| dir.to_owned())
 }
 
 /// Opens a file that is read once, from its beginning.

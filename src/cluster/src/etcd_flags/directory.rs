@@ -13,7 +13,7 @@ use consensusctl_node::{Objection, wall_time};
 use consensusctl_server::Handle;
 use consensusctl_server::etcd_snapshot::RestoredCluster;
 use consensusctl_telemetry::Advertised;
-use consensusctl_wal::{RealDisk, holds_data};
+use consensusctl_wal::{EMBEDDED_DATA, RealDisk, holds_data};
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
@@ -40,6 +40,18 @@ const GUARD: &str = "not-for-etcd.wal";
 
 /// How often a node compares what its peers advertise with its file.
 const REMEMBER_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The folder with a node's log and snapshots, for a data directory as users know it. That may be etcd's `--data-dir`, a
+/// folder on the way from there, or the directory of an embedded node.
+pub fn node_data_in(dir: &Path) -> PathBuf {
+    let below = Path::new(CURRENT).join(NODE);
+    let on_the_way = (0..=below.iter().count()).rev().map(|skipped| below.iter().skip(skipped).collect());
+    let mut places =
+        on_the_way.chain([EMBEDDED_DATA.into()]).map(|rest: PathBuf| dir.iter().chain(&rest).collect());
+    places
+        .find(|place: &PathBuf| place.is_dir() && holds_data(&RealDisk, place))
+        .unwrap_or_else(|| dir.to_owned())
+}
 
 /// Which member of which cluster a node is. The first start decides that.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -511,6 +511,14 @@ mod tests {
         assert_eq!([&client, &honest].map(is_open), [false, true]);
     }
 
+    #[tokio::test]
+    async fn the_allocator_learns_when_calls_have_freed_a_quarter_of_their_memory() {
+        let slots = ConnectionSlots::new(1);
+        let memory = slots.take(CALLER).await.memory();
+        drop([memory.hold(slots.limit() / 6), memory.hold(slots.limit() / 6)]);
+        assert!(wait_for_freed_call_memory(Duration::ZERO));
+    }
+
     #[test]
     fn some_descriptors_are_left_for_logs_and_links() {
         assert_eq!([1, 128, 512, 1024].map(|limit| capacity_of(limit, 8 << 30)), [1, 64, 256, 768]);

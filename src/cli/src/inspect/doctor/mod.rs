@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use clap::Args;
 use consensusctl_cluster::status::{Finding, FindingKind, Severity};
-use consensusctl_cluster::{Access, Cluster, ClusterStatus};
+use consensusctl_cluster::{Access, Cluster, ClusterStatus, node_data_in};
 use consensusctl_core::text::one_line;
 use diagnosis::Diagnosis;
 use own_host::OwnHost;
@@ -25,7 +25,7 @@ use serde_json::json;
 use site::Site;
 
 use super::status::headline;
-use crate::shell::files::{NewFile, node_data_in};
+use crate::shell::files::NewFile;
 use crate::shell::output::fold;
 use crate::shell::refusal::Refusal;
 use crate::{CliContext, CliError, CliResult, Exit, Page, Span, Tone};

@@ -13,7 +13,6 @@ use consensusctl_wal::{
 use serde::Serialize;
 
 use crate::shell::cluster_files::ClusterFiles;
-use crate::shell::files::node_data_in;
 use crate::shell::refusal::Refusal;
 use crate::{CliContext, CliError, CliResult, Output};
 
@@ -95,7 +94,7 @@ fn directories(context: &mut CliContext<'_>, args: &DirArgs) -> CliResult<Vec<Pa
 
 /// Like [`directories`], but looks into etcd's and embedded nodes' directories, which `wal clean` must refuse.
 fn node_directories(context: &mut CliContext<'_>, args: &DirArgs) -> CliResult<Vec<PathBuf>> {
-    Ok(directories(context, args)?.iter().map(|dir| node_data_in(dir)).collect())
+    Ok(directories(context, args)?.iter().map(|dir| cluster::node_data_in(dir)).collect())
 }
 
 fn chosen(context: &mut CliContext<'_>, args: &DirArgs) -> CliResult<Vec<PathBuf>> {

@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use consensusctl_cluster::Cluster;
 use consensusctl_cluster::config::ClusterConfig;
+use consensusctl_cluster::{Cluster, node_data_in};
 use consensusctl_core::text::counted;
 use consensusctl_core::{NodeId, PublicKey};
 use consensusctl_node::{new_data_id, storage_fault};
@@ -16,7 +16,6 @@ use serde::Serialize;
 
 use super::render::renderer;
 use crate::shell::cluster_files::ClusterFiles;
-use crate::shell::files::node_data_in;
 use crate::{CliContext, CliError, CliResult};
 
 /// How many characters of a record are shown. `wal inspect --records` shows all of them.
