@@ -55,7 +55,7 @@ pub(crate) struct RecoverArgs {
 }
 
 pub(crate) async fn run(context: &mut CliContext<'_>, args: &RecoverArgs) -> CliResult {
-    let (files, file) = chosen(context)?;
+    let (files, file) = chosen(context, args)?;
     files.refuse_running(
         "if a quorum of its nodes can be started, it needs no new cluster; otherwise, stop it first",
     )?;
@@ -108,7 +108,7 @@ pub(crate) async fn run(context: &mut CliContext<'_>, args: &RecoverArgs) -> Cli
 
 /// The files of the chosen cluster, and its configuration file. Unlike other commands, accepts the configuration of an
 /// earlier version.
-fn chosen(context: &mut CliContext<'_>) -> CliResult<(ClusterFiles, PathBuf)> {
+fn chosen(context: &mut CliContext<'_>, args: &RecoverArgs) -> CliResult<(ClusterFiles, PathBuf)> {
     let is_only_candidate = context.select.cluster.is_none()
         && context.select.endpoints.is_empty()
         && context.state().and_then(|state| Ok(state.clusters()?)).unwrap_or_default().is_empty();
@@ -118,8 +118,12 @@ fn chosen(context: &mut CliContext<'_>) -> CliResult<(ClusterFiles, PathBuf)> {
         Err(_) if is_only_candidate => Some(context.select.node_file()),
         _ => None,
     };
-    if let Some(file) = file.filter(|file| converted_settings(file).is_some()) {
+    if let Some(file) = file.clone().filter(|file| converted_settings(file).is_some()) {
         return Ok((supervised_dir(&file).map_or(ClusterFiles::UNMANAGED, ClusterFiles::of), file));
+    }
+    if is_only_candidate && file.is_none() && !args.data_dir.is_empty() {
+        return Err(CliError::usage("--data-dir needs the configuration of its cluster")
+            .hint("name the newest copy with --config FILE; with etcd's flags, that is DIR/cluster.toml"));
     }
     let files = ClusterFiles::chosen(context)?;
     let file = files.config_file(context)?;

@@ -42,10 +42,10 @@ impl<'a> Network<'a> {
             .is_some_and(|it| !it.packets_arrive || silent((to, from)).is_none_or(|back| back.packets_arrive))
     }
 
-    /// Whether the network is to blame if this link is cut. It is not if either end has an answer from the other.
+    /// Whether only the network can explain silence on this link: each end calls the other, and gets no answer.
     fn is_unanswered(&self, (from, to): Link) -> bool {
-        let error = |link| self.links.get(link)?.dial_error.as_ref();
-        ![(from, to), (to, from)].iter().filter_map(error).any(DialError::is_answer)
+        let has_answer = |link: &LinkReport| link.dial_error.as_ref().is_some_and(DialError::is_answer);
+        [(from, to), (to, from)].iter().all(|link| self.links.get(link).is_some_and(|it| !has_answer(it)))
     }
 
     /// Whether the cluster's own transfers fill the link in this direction, according to either end.

@@ -123,8 +123,10 @@ pub(super) fn causes(entry: &Entry, status: &ClusterStatus) -> Vec<String> {
         .map(|node| reachable.iter().filter(|other| !node.cut_off_from.contains(&other.id)).count());
     let links = || status.reports().flat_map(|report| &report.measurements.links);
     let errors = || links().filter_map(|link| link.dial_error.as_ref());
+    let refusal = errors().find(|error| error.is_refusal());
+    let and_refusal = refusal.map_or_default(|error| format!(", and links are refused: {error}"));
     if status.leader.is_none() && errors().any(|error| *error == DialError::Founding) {
-        causes.push(DialError::Founding.to_string());
+        causes.push(format!("{}{and_refusal}", DialError::Founding));
     } else if reachable.len() < needed {
         let there = reachable.len();
         let all = honest.len();
@@ -133,12 +135,8 @@ pub(super) fn causes(entry: &Entry, status: &ClusterStatus) -> Vec<String> {
         causes.push(format!("no quorum: no {needed} {who} can reach each other"));
     } else if status.leader.is_none() && status.has_too_few_intact_voters() {
         causes.push("no quorum: too many nodes have lost their data, or have an older copy of it".to_owned());
-    } else if status.leader.is_none()
-        && let Some(refusal) = errors().find(|error| error.is_refusal())
-    {
-        causes.push(format!("no {word} has a quorum, and links are refused: {refusal}"));
     } else if status.leader.is_none() {
-        causes.push(format!("no {word} has a quorum"));
+        causes.push(format!("no {word} has a quorum{and_refusal}"));
     }
     if let Some(id) = status.leader.filter(|id| status.is_convicted(*id)) {
         causes.push(format!("{word} {id} is convicted"));

@@ -453,6 +453,13 @@ fn linked(round_trip_ms: fn(u64, u64) -> u64) -> Vec<SampleNode> {
     nodes
 }
 
+fn blames_network(finding: &Finding) -> bool {
+    matches!(
+        finding,
+        Finding::Isolated { refusal: None, .. } | Finding::Partition { .. } | Finding::FaultyLinks { .. }
+    )
+}
+
 #[test]
 fn the_network_is_blamed_only_for_links_on_which_neither_end_has_an_answer() {
     let reason = || "another backup".to_owned();
@@ -479,18 +486,21 @@ fn the_network_is_blamed_only_for_links_on_which_neither_end_has_an_answer() {
                     link.dial_error = (id > link.peer.0).then(|| error.clone());
                 }
             }
-            let blames_network = |finding: &Finding| {
-                matches!(
-                    finding,
-                    Finding::Isolated { refusal: None, .. }
-                        | Finding::Partition { .. }
-                        | Finding::FaultyLinks { .. }
-                )
-            };
             let findings = status_of(nodes).findings;
             assert_eq!(findings.iter().any(blames_network), is_blamed, "{error:?} in {shape}: {findings:?}");
         }
     }
+}
+
+#[test]
+fn the_network_is_not_blamed_for_the_silence_of_nodes_that_do_not_know_a_member() {
+    let mut nodes = linked(|_, _| 1);
+    report(&mut nodes[3]).measurements.links.iter_mut().for_each(|link| link.silent_ms = 9000);
+    assert!(status_of(nodes.clone()).findings.iter().any(blames_network));
+    for node in &mut nodes[..3] {
+        report(node).measurements.links.retain(|link| link.peer != NodeId(4));
+    }
+    assert!(!status_of(nodes).findings.iter().any(blames_network));
 }
 
 #[test]
