@@ -31,14 +31,14 @@ const TIGHT_BUDGET_BYTES: usize = 512 << 20;
 /// addresses.
 const SMALL_HEAP_BYTES: usize = 256 << 20;
 
-/// Makes the allocator return unused memory to the operating system: periodically, and when calls have freed much.
+/// Makes the allocator return unused memory to the operating system: periodically, and when the load of calls changes.
 /// Never returns.
 ///
 /// On its own, the allocator does this only during later deallocations. A node that goes idle after a restart or a
 /// burst of writes would therefore stay at its peak memory use.
 fn return_free_memory() {
     loop {
-        let is_urgent = consensusctl_cli::wait_for_freed_call_memory(PURGE_DELAY);
+        let is_urgent = consensusctl_cli::wait_for_call_memory_swing(PURGE_DELAY);
         mimalloc::collect(is_urgent);
     }
 }

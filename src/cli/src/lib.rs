@@ -44,7 +44,7 @@ use consensusctl_node::worker_threads;
 use consensusctl_playground::Offer;
 use consensusctl_server::registry;
 use consensusctl_server::registry::Entry;
-pub use consensusctl_server::{memory_budget, wait_for_freed_call_memory};
+pub use consensusctl_server::{memory_budget, wait_for_call_memory_swing};
 use consensusctl_sim::Simulator;
 use fault::{byzantine, link};
 pub use grammar::args::Cli;

@@ -48,17 +48,18 @@ pub fn limit_call_memory(bytes: u64) {
         .store(usize::try_from(bytes).unwrap_or(usize::MAX), Ordering::Relaxed);
 }
 
-/// Blocks until calls have freed a quarter of their memory, or until `timeout` has passed. Returns whether they have.
+/// Blocks until the memory of calls has risen or fallen by a quarter of its limit, or until `timeout` has passed. Returns
+/// whether it has.
 ///
 /// A program's allocator should then return its free memory to the system at once. Calls of another size cannot reuse
 /// that memory, so each new kind of load would add the whole limit to the process again.
-pub fn wait_for_freed_call_memory(timeout: Duration) -> bool {
-    let (has_fallen, changed) = &FALLEN;
-    let waited = changed.wait_timeout_while(lock(has_fallen), timeout, |has_fallen| !*has_fallen);
+pub fn wait_for_call_memory_swing(timeout: Duration) -> bool {
+    let (has_swung, changed) = &SWING;
+    let waited = changed.wait_timeout_while(lock(has_swung), timeout, |has_swung| !*has_swung);
     std::mem::take(&mut *waited.expect("no panic while the lock is held").0)
 }
 
-static FALLEN: (Mutex<bool>, Condvar) = (Mutex::new(false), Condvar::new());
+static SWING: (Mutex<bool>, Condvar) = (Mutex::new(false), Condvar::new());
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().expect("no panic while the lock is held")
@@ -87,8 +88,8 @@ struct SlotPool {
     freed: Notify,
     /// How much memory all connections hold together.
     held: AtomicUsize,
-    /// The most that they have held since [`wait_for_freed_call_memory`] was last woken.
-    peak: AtomicUsize,
+    /// How much they held at the last [swing](wait_for_call_memory_swing).
+    held_at_swing: AtomicUsize,
     /// Notified when memory becomes free.
     memory_freed: Notify,
     /// How much memory all connections may hold together, in bytes.
@@ -164,7 +165,7 @@ impl ConnectionSlots {
             open,
             freed: Notify::new(),
             held: AtomicUsize::new(0),
-            peak: AtomicUsize::new(0),
+            held_at_swing: AtomicUsize::new(0),
             memory_freed: Notify::new(),
             results: OnceLock::new(),
             limit: AtomicUsize::new(default_call_memory(memory_budget())),
@@ -349,6 +350,13 @@ impl ConnectionMemory {
         held
     }
 
+    /// Counts `bytes` towards the member's memory quota if the connection belongs to a cluster member.
+    ///
+    /// Returns `None` for a client's connection. Use this for memory that is limited separately for clients.
+    pub(crate) fn hold_if_member(&self, bytes: usize) -> Option<HeldMemory> {
+        self.state.account.get().map(|_| self.hold(bytes))
+    }
+
     /// Takes a call off the rate limit, if the connection belongs to a member.
     pub(crate) fn refund_call(&self) {
         if let Some(account) = self.state.account.get() {
@@ -446,14 +454,10 @@ impl HeldMemory {
         } else if bytes < self.bytes {
             slots.0.memory_freed.notify_one();
         }
-        let peak = slots.0.peak.load(Ordering::Relaxed);
-        let has_fallen = peak.saturating_sub(all) > slots.limit() / 4;
-        if all > peak || has_fallen {
-            slots.0.peak.store(all, Ordering::Relaxed);
-        }
-        if has_fallen {
-            *lock(&FALLEN.0) = true;
-            FALLEN.1.notify_one();
+        if all.abs_diff(slots.0.held_at_swing.load(Ordering::Relaxed)) > slots.limit() / 4 {
+            slots.0.held_at_swing.store(all, Ordering::Relaxed);
+            *lock(&SWING.0) = true;
+            SWING.1.notify_one();
         }
         self.bytes = bytes;
     }
@@ -512,11 +516,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_allocator_learns_when_calls_have_freed_a_quarter_of_their_memory() {
+    async fn the_allocator_learns_when_calls_have_taken_or_freed_a_quarter_of_their_memory() {
         let slots = ConnectionSlots::new(1);
         let memory = slots.take(CALLER).await.memory();
-        drop([memory.hold(slots.limit() / 6), memory.hold(slots.limit() / 6)]);
-        assert!(wait_for_freed_call_memory(Duration::ZERO));
+        let held = [memory.hold(slots.limit() / 6), memory.hold(slots.limit() / 6)];
+        assert!(wait_for_call_memory_swing(Duration::ZERO));
+        drop(held);
+        assert!(wait_for_call_memory_swing(Duration::ZERO));
     }
 
     #[test]

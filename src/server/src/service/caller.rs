@@ -100,6 +100,12 @@ impl Caller {
         Some(self.memory.as_ref()?.hold(bytes))
     }
 
+    /// Counts `bytes` towards the caller's memory quota if the caller is a cluster member. Returns `None` for other
+    /// callers.
+    pub(crate) fn hold_if_member(&self, bytes: usize) -> Option<HeldMemory> {
+        self.memory.as_ref()?.hold_if_member(bytes)
+    }
+
     /// Returns an empty memory reservation on the caller's connection. The reservation can be grown later to cover a
     /// large result.
     ///

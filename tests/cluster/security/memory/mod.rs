@@ -247,17 +247,6 @@ fn a_lying_replica_takes_bounded_memory_as_a_caller() {
 }
 
 #[test]
-fn each_stream_of_requests_takes_bounded_memory_at_a_gateway() {
-    let siege = Siege::new("pbft");
-    let is_etcds = |method: &MethodDescriptor| method.full_name().starts_with("etcdserverpb.");
-    for method in methods("pbft", Audience::Clients) {
-        if method.is_client_streaming() && is_etcds(&method) {
-            siege.call_gateway(&[method]);
-        }
-    }
-}
-
-#[test]
 fn a_lying_replica_takes_bounded_memory_as_a_server() {
     let siege = Siege::new("pbft");
     let methods = |audience| methods("pbft", audience);

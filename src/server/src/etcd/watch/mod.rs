@@ -160,7 +160,8 @@ async fn refuse(
 /// A watch that has yet to be created.
 struct NewWatch {
     request: WatchRequest,
-    held: Option<HeldMemory>,
+    /// The request's memory, until the watch has its share of the memory for watches.
+    _held: Option<HeldMemory>,
 }
 
 /// The memory that a watch takes, in bytes.
@@ -173,7 +174,7 @@ struct WatchGuards {
     _keys: FollowedKeys,
     /// The watch's share of the port's memory for watches.
     _share: Share,
-    /// The watch's memory, which counts towards its connection.
+    /// The watch's share of a member's memory quota.
     _held: Option<HeldMemory>,
     /// The watch's entry in the count of open watches.
     _count: Arc<()>,
@@ -372,7 +373,7 @@ impl WatchSession {
             admitted = admitted(&mut self.waiting) => match admitted? {
                 (watch, Ok(check)) => {
                     self.stream.on_admitted(&check);
-                    self.create(watch);
+                    self.create(watch.request);
                 }
                 (_, Err(why)) => {
                     let events = self.events();
@@ -433,10 +434,10 @@ impl WatchSession {
                 Err(status) => store_error_of(&status).map(Err).ok_or(status),
             }
         };
-        self.waiting = Some((NewWatch { request, held }, Box::pin(run_apart(admission))));
+        self.waiting = Some((NewWatch { request, _held: held }, Box::pin(run_apart(admission))));
     }
 
-    fn create(&mut self, NewWatch { request, held }: NewWatch) {
+    fn create(&mut self, request: WatchRequest) {
         let keys = self.subscription.follow(request.keys.clone());
         let events = self.events();
         let bytes = memory_of(&request);
@@ -444,6 +445,7 @@ impl WatchSession {
             return self.stream.watches.refuse(WatchError::NoMemory, &events);
         };
         if let Some(id) = self.stream.watches.create(request, &events) {
+            let held = self.caller.hold_if_member(bytes);
             let count = Arc::clone(&self.service.activity.watches);
             self.permits.insert(id, WatchGuards { _keys: keys, _share: permit, _held: held, _count: count });
         }
