@@ -42,11 +42,6 @@ impl DialError {
     pub fn is_refusal(&self) -> bool {
         matches!(self, Self::Tls(_) | Self::PeerRejected { .. } | Self::RejectedByPeer { .. })
     }
-
-    /// Whether the peer has answered, so that the network between the two works.
-    pub fn is_answer(&self) -> bool {
-        self.is_refusal() || *self == Self::Founding
-    }
 }
 
 impl fmt::Display for DialError {

@@ -216,6 +216,11 @@ impl LinkReport {
         self.loss_per_mille > 0 && Duration::from_millis(self.arriving_ms) > Self::TRANSFER_WINDOW / 2
     }
 
+    /// Whether the peer has answered this node's last call, although there is no link. The network then works.
+    pub fn is_turned_away(&self) -> bool {
+        self.dial_error.as_ref().is_some_and(|error| error.is_refusal() || *error == DialError::Founding)
+    }
+
     /// Whether heartbeats arrive.
     pub fn is_heard(&self) -> bool {
         Duration::from_millis(self.silent_ms) < SILENCE_TIMEOUT

@@ -52,7 +52,7 @@ impl ProvenanceArgs {
         let own = target.filter(|it| it.entry().signs).map(|it| ClusterConfig { cluster_id, ..it.clone() });
         let named = self.signed_by.as_deref().map(ClusterConfig::load).transpose()?;
         let Some(source) = named.or(saved).or(own) else {
-            if backup.attestation.is_some() {
+            if should_be_signed(backup) {
                 context.out.note("the backup's signatures were not checked: name its cluster's configuration with --signed-by");
             }
             return Ok(());

@@ -26,10 +26,10 @@ use crate::log::segment::{FORMAT, UNFINISHED, check_format, segment_id};
 use crate::options::WalOptions;
 use crate::snapshot::{Snapshots, snapshot_index};
 
-/// The name of the lock file in a data directory.
 /// The name of the data directory within the directory of an embedded node.
 pub const EMBEDDED_DATA: &str = "data";
 
+/// The name of the lock file in a data directory.
 pub(crate) const LOCK: &str = "lock";
 pub(crate) const IDENTITY: &str = "identity";
 pub(crate) const BOOTS: &str = "boots";

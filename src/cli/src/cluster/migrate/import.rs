@@ -192,7 +192,10 @@ async fn import_snapshot(
 fn report_file(context: &mut CliContext<'_>, out: &Path, keys: u64, revision: i64) -> CliResult {
     let text = format!("wrote {} at revision {revision} to {}", counted(keys, "key", "keys"), out.display());
     context.out.result(&serde_json::json!({"file": out, "keys": keys, "revision": revision}), &text)?;
-    context.out.note("copy it to each host of a new cluster, and run there: consensusctl backup restore BACKUP --config FILE");
+    context.out.note(
+        "copy it to each host of a new cluster, and run there, on PBFT with --unverified: consensusctl backup restore \
+         BACKUP --config FILE",
+    );
     Ok(())
 }
 

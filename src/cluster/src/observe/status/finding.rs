@@ -481,10 +481,7 @@ impl fmt::Display for Finding {
                 write!(f, "node {node} is cut off from all other nodes")
             }
             Self::Isolated { node, refusal: Some(refusal) } => {
-                write!(
-                    f,
-                    "node {node} is cut off from all other nodes, because its links are refused: {refusal}"
-                )
+                write!(f, "node {node} is cut off, because its links are refused: {refusal}")
             }
             Self::Congested { node } => {
                 write!(

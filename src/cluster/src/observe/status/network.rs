@@ -44,8 +44,9 @@ impl<'a> Network<'a> {
 
     /// Whether only the network can explain silence on this link: each end calls the other, and gets no answer.
     fn is_unanswered(&self, (from, to): Link) -> bool {
-        let has_answer = |link: &LinkReport| link.dial_error.as_ref().is_some_and(DialError::is_answer);
-        [(from, to), (to, from)].iter().all(|link| self.links.get(link).is_some_and(|it| !has_answer(it)))
+        [(from, to), (to, from)]
+            .iter()
+            .all(|link| self.links.get(link).is_some_and(|it| !it.is_turned_away()))
     }
 
     /// Whether the cluster's own transfers fill the link in this direction, according to either end.
@@ -84,12 +85,16 @@ impl<'a> Network<'a> {
         let groups = self.groups();
         let mut findings = Vec::new();
         if let Some((largest, smaller_groups)) = groups.split_last() {
-            let cut_off: Vec<NodeId> = smaller_groups.iter().flatten().copied().collect();
-            let is_split =
-                cut_off.iter().any(|id| largest.iter().any(|other| self.is_unanswered((*id, *other))));
+            let mut cut_off = Vec::new();
+            for &id in smaller_groups.iter().flatten() {
+                if let Some(refusal) = self.refusal_of(id) {
+                    findings.push(refusal);
+                } else if largest.iter().any(|other| self.is_unanswered((id, *other))) {
+                    cut_off.push(id);
+                }
+            }
             match cut_off[..] {
-                [id] if let Some(refusal) = self.refusal_of(id) => findings.push(refusal),
-                _ if !is_split => {}
+                [] => {}
                 [node] => findings.push(Finding::Isolated { node, refusal: None }),
                 _ => findings.push(Finding::Partition { groups: groups.clone() }),
             }
@@ -169,7 +174,7 @@ impl<'a> Network<'a> {
         symptom
     }
 
-    /// Diagnoses why `node` is cut off from all other nodes, based on the errors that they get when they connect to it.
+    /// Diagnoses why `node` is cut off, based on the errors that other nodes get when they connect to it.
     ///
     /// Returns `Finding::Untrusted` for a certificate problem, `Finding::Isolated` for another refusal, and else `None`.
     fn refusal_of(&self, node: NodeId) -> Option<Finding> {

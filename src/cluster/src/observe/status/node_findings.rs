@@ -53,7 +53,11 @@ pub fn findings_of_one_node(status: &ClusterStatus, id: NodeId) -> Vec<Finding> 
     };
     let mut findings = of_report(report);
     if findings.iter().all(|finding| finding.kind() != FindingKind::LoopbackOnly) {
-        let of_links = report.problems().into_iter().filter(|problem| is_about_link(problem.kind));
+        // The replica itself says why it is turned away.
+        let turned_away = report.measurements.links.iter().filter(|link| link.is_turned_away());
+        let explained: Vec<_> = turned_away.map(|link| ProblemKind::PeerLost(link.peer)).collect();
+        let is_open = |problem: &Problem| is_about_link(problem.kind) && !explained.contains(&problem.kind);
+        let of_links = report.problems().into_iter().filter(is_open);
         findings.extend(of_links.map(|problem| Finding::Reported { node: Some(id), problem, file: None }));
     }
     if !report.replica.why.is_empty() && findings.iter().all(|finding| finding.severity() > Severity::Fault) {
@@ -141,9 +145,8 @@ fn absence_of(node: &ObservedNode, status: &ClusterStatus) -> Absence {
         }
         Some(Silence::Unreachable) if is_deaf => Absence::OnlyHeartbeatsArrive { address },
         Some(Silence::Closed) if !status.is_only_unobserved(node) => {
-            let seen =
-                status.reports().filter_map(|report| report.recent.peer_restarts.get(&node.id).copied());
-            match super::vouched(status.adversaries(), seen) {
+            let seen = status.reports().map(|report| report.recent.peer_restarts.get(&node.id).copied());
+            match super::vouched(status.adversaries(), seen).flatten() {
                 Some(starts @ Recent::CRASH_LOOP..) => Absence::CrashLoop { starts },
                 _ => Absence::PortClosed { address },
             }
@@ -163,7 +166,7 @@ fn long_round_trip(node: NodeId, status: &ClusterStatus) -> Option<Latency> {
             report.measurements.links.iter().find(|link| link.peer == node && link.is_heard())?.round_trip?;
         Some(round_trip.median_us).filter(|median_us| median_us / 1000 > report.measurements.timeout_ms)
     };
-    let median_us = super::vouched(status.adversaries(), status.reports().filter_map(measured))?;
+    let median_us = super::vouched(status.adversaries(), status.reports().map(measured))??;
     Some(Latency { median_us, ..Latency::default() })
 }
 

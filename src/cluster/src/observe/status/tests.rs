@@ -454,10 +454,8 @@ fn linked(round_trip_ms: fn(u64, u64) -> u64) -> Vec<SampleNode> {
 }
 
 fn blames_network(finding: &Finding) -> bool {
-    matches!(
-        finding,
-        Finding::Isolated { refusal: None, .. } | Finding::Partition { .. } | Finding::FaultyLinks { .. }
-    )
+    matches!(finding.kind(), FindingKind::Partition | FindingKind::LinkCut | FindingKind::OneWayCut)
+        || matches!(finding, Finding::Isolated { refusal: None, .. })
 }
 
 #[test]
@@ -486,10 +484,32 @@ fn the_network_is_blamed_only_for_links_on_which_neither_end_has_an_answer() {
                     link.dial_error = (id > link.peer.0).then(|| error.clone());
                 }
             }
-            let findings = status_of(nodes).findings;
-            assert_eq!(findings.iter().any(blames_network), is_blamed, "{error:?} in {shape}: {findings:?}");
+            let status = status_of(nodes);
+            for findings in [status.findings.clone(), findings_of_one_node(&status, NodeId(4))] {
+                assert_eq!(
+                    findings.iter().any(blames_network),
+                    is_blamed,
+                    "{error:?} in {shape}: {findings:?}"
+                );
+            }
         }
     }
+}
+
+#[test]
+fn each_node_whose_links_are_refused_has_its_finding() {
+    let mut nodes = linked(|_, _| 1);
+    let refusal = DialError::RejectedByPeer { reason: "another backup".to_owned() };
+    for (id, node) in (1..=4).zip(&mut nodes) {
+        for link in report(node).measurements.links.iter_mut().filter(|it| id.max(it.peer.0) > 2) {
+            link.silent_ms = 9000;
+            link.dial_error = (id.max(link.peer.0) == 3).then(|| refusal.clone());
+        }
+    }
+    let mut findings = status_of(nodes).findings;
+    findings.retain(|finding| finding.kind() == FindingKind::NodeIsolated);
+    let isolated = |id, refusal| Finding::Isolated { node: NodeId(id), refusal };
+    assert_eq!(findings, [isolated(3, Some(refusal)), isolated(4, None)]);
 }
 
 #[test]
@@ -501,6 +521,33 @@ fn the_network_is_not_blamed_for_the_silence_of_nodes_that_do_not_know_a_member(
         report(node).measurements.links.retain(|link| link.peer != NodeId(4));
     }
     assert!(!status_of(nodes).findings.iter().any(blames_network));
+}
+
+#[test]
+fn one_replica_alone_cannot_explain_why_another_does_not_answer() {
+    let claims: [(Silence, fn(&mut NodeStatus)); 2] = [
+        (Silence::Closed, |report| report.recent.peer_restarts = [(NodeId(4), 9)].into()),
+        (Silence::Frozen, |report| {
+            report.measurements.links[2].round_trip = Some(Latency { min_us: 900_000, median_us: 900_000 });
+        }),
+    ];
+    for (silence, claim) in claims {
+        let is_believed = |witnesses: usize| {
+            let mut nodes = linked(|_, _| 1);
+            nodes[3].1 = Some(Err(NoAnswer { silence, ..NoAnswer::denied(String::new()) }));
+            for node in nodes[..3].iter_mut().filter(|_| silence == Silence::Closed) {
+                report(node).measurements.links[2].silent_ms = 9000;
+            }
+            nodes[..witnesses].iter_mut().for_each(|node| claim(report(node)));
+            assessed(pbft(), nodes, Partition::default()).findings.iter().any(|finding| {
+                matches!(
+                    finding,
+                    Finding::Absent { absence: Absence::CrashLoop { .. } | Absence::Overloaded { .. }, .. }
+                )
+            })
+        };
+        assert_eq!([1, 2].map(is_believed), [false, true], "{silence:?}");
+    }
 }
 
 #[test]
