@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use consensusctl_core::machine::{Restore, RestoreError, Snapshot};
+use consensusctl_core::machine::{MAX_PIECE_BYTES, Restore, RestoreError, Snapshot};
 use consensusctl_core::{
     BootstrapMember, Configuration, DataId, Decode, DecodeError, Digest, DisasterRecovery, Encode,
     FaultModel, Index, Lsn, Reader, Sha256, SnapshotMeta, State, StateMachine, WallTime,
@@ -120,33 +120,56 @@ impl From<RestoreError> for BackupError {
     }
 }
 
+/// What a backup says before its pieces.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BackupHeader {
+    /// The cluster that the backup was taken from.
+    pub origin: BackupOrigin,
+    /// The index of the last slot that the state has executed.
+    pub index: Index,
+    /// The digest of the state.
+    pub digest: Digest,
+    /// The number of pieces.
+    pieces: u32,
+}
+
+impl BackupHeader {
+    /// Encodes the chunks of a backup file with these `pieces`, up to its checksum.
+    fn parts_with<I: Iterator<Item = Bytes>>(&self, pieces: I) -> impl Iterator<Item = Bytes> + use<I> {
+        let BackupOrigin { cluster_id, protocol, may_be_behind, revocations } = &self.origin;
+        let mut header = BytesMut::from(&MAGIC[..]);
+        let has_revocations = !revocations.is_empty();
+        let flag = |is_set, flag| if is_set { flag } else { 0 };
+        header.put_u32_le(
+            FORMAT_VERSION | flag(*may_be_behind, MAY_BE_BEHIND) | flag(has_revocations, HAS_REVOCATIONS),
+        );
+        header.put_u64_le(*cluster_id);
+        header.put_u64_le(self.index.0);
+        header.put_slice(&self.digest.0);
+        header.put_u32_le(self.pieces);
+        header.put_slice(&with_length(protocol.as_bytes()));
+        if has_revocations {
+            header.put_slice(&with_length(revocations));
+        }
+        let parts = iter::once(header.freeze()).chain(pieces.map(|piece| with_length(&piece)));
+        let mut bytes = 0;
+        parts.map(Some).chain([None]).map(move |part| {
+            let part = part.unwrap_or_else(|| vec![0; padding(bytes)].into());
+            bytes += part.len();
+            part
+        })
+    }
+}
+
 /// Encodes `snapshot` as the chunks of a backup file, in order. The checksum that ends the file is not included.
 pub fn backup_parts<'a>(
     origin: &BackupOrigin,
     snapshot: &'a dyn Snapshot,
 ) -> impl Iterator<Item = Bytes> + use<'a> {
-    let mut header = BytesMut::from(&MAGIC[..]);
-    let has_revocations = !origin.revocations.is_empty();
-    let flag = |is_set, flag| if is_set { flag } else { 0 };
-    header.put_u32_le(
-        FORMAT_VERSION | flag(origin.may_be_behind, MAY_BE_BEHIND) | flag(has_revocations, HAS_REVOCATIONS),
-    );
-    header.put_u64_le(origin.cluster_id);
-    header.put_u64_le(snapshot.index().0);
-    header.put_slice(&snapshot.digest().0);
-    header.put_u32_le(snapshot.pieces());
-    header.put_slice(&with_length(origin.protocol.as_bytes()));
-    if has_revocations {
-        header.put_slice(&with_length(&origin.revocations));
-    }
-    let pieces = (0..snapshot.pieces()).filter_map(|number| snapshot.piece(number));
-    let parts = iter::once(header.freeze()).chain(pieces.map(|piece| with_length(&piece)));
-    let mut bytes = 0;
-    parts.map(Some).chain([None]).map(move |part| {
-        let part = part.unwrap_or_else(|| vec![0; padding(bytes)].into());
-        bytes += part.len();
-        part
-    })
+    let pieces = snapshot.pieces();
+    let header =
+        BackupHeader { origin: origin.clone(), index: snapshot.index(), digest: snapshot.digest(), pieces };
+    header.parts_with((0..pieces).filter_map(|number| snapshot.piece(number)))
 }
 
 /// Writes a backup of this state.
@@ -155,12 +178,52 @@ pub fn write_backup(
     snapshot: &dyn Snapshot,
     output: &mut dyn Write,
 ) -> io::Result<()> {
+    write_parts(backup_parts(origin, snapshot), output)
+}
+
+/// Writes the chunks of a backup, and their checksum.
+fn write_parts(parts: impl Iterator<Item = Bytes>, output: &mut dyn Write) -> io::Result<()> {
     let mut checksum = Sha256::new();
-    for part in backup_parts(origin, snapshot) {
+    for part in parts {
         checksum.update(&part);
         output.write_all(&part)?;
     }
     output.write_all(&checksum.finalize().0)
+}
+
+/// Copies a backup from a source that may lie, and holds only one piece at a time.
+pub struct BackupCopy<R> {
+    /// What the source says about the backup. The copy gets this header, with any changes.
+    pub header: BackupHeader,
+    input: BackupReader<R>,
+}
+
+impl<R: Read> BackupCopy<R> {
+    /// Reads the header of the backup in `input`.
+    pub fn begin(input: R) -> Result<Self, BackupError> {
+        let mut input = BackupReader::new(input, MAX_PIECE_BYTES as u64);
+        let (_, header) = input.header(&[FORMAT_VERSION])?;
+        Ok(Self { header, input })
+    }
+
+    /// Writes the copy, up to the first piece that fails its `check`. What follows the pieces in the source is not read.
+    pub fn write_to(
+        self,
+        output: &mut dyn Write,
+        mut check: impl FnMut(u32, Bytes) -> Result<(), RestoreError>,
+    ) -> Result<(), BackupError> {
+        let Self { header, mut input } = self;
+        let mut next = |number| {
+            let piece = input.take_with_length()?;
+            check(number, piece.clone())?;
+            Ok(piece)
+        };
+        let mut outcome = Ok(());
+        let pieces =
+            (0..header.pieces).map_while(|number| next(number).map_err(|why| outcome = Err(why)).ok());
+        write_parts(header.parts_with(pieces), output)?;
+        outcome
+    }
 }
 
 /// Appends an attestation to a complete backup.
@@ -202,35 +265,15 @@ impl<M: StateMachine> Backup<M> {
         fault_model: impl FnOnce(&str) -> Option<FaultModel>,
         convert: Option<Convert<M>>,
     ) -> Result<Self, BackupError> {
-        let mut input = BackupReader { file: input, checksum: Sha256::new(), bytes: 0 };
-        let mut head = Reader::new(input.take(FIXED_BYTES).map_err(|error| match error {
-            BackupError::Incomplete => BackupError::NotABackup,
-            error => error,
-        })?);
-        let damaged = |error: DecodeError| BackupError::Damaged(error.to_string());
-        if head.array().map_err(damaged)? != *MAGIC {
-            return Err(BackupError::NotABackup);
-        }
-        let found = head.u32().map_err(damaged)?;
-        let format = found & !(MAY_BE_BEHIND | HAS_REVOCATIONS);
-        let convert = convert.filter(|_| format == FORMAT_OF_0_2);
-        if format != FORMAT_VERSION && convert.is_none() {
-            return Err(BackupError::OtherFormat { found: format });
-        }
-        let cluster_id = head.u64().map_err(damaged)?;
-        let index = Index::decode(&mut head).map_err(damaged)?;
-        let digest = Digest::decode(&mut head).map_err(damaged)?;
-        let pieces = head.u32().map_err(damaged)?;
-        let protocol = String::from_utf8_lossy(&input.take_with_length()?).into_owned();
-        let Some(fault_model) = fault_model(&protocol) else {
-            return Err(BackupError::UnknownProtocol(protocol));
+        let mut input = BackupReader::new(input, u64::MAX);
+        let formats =
+            if convert.is_some() { &[FORMAT_VERSION, FORMAT_OF_0_2][..] } else { &[FORMAT_VERSION] };
+        let (format, BackupHeader { origin, index, digest, pieces }) = input.header(formats)?;
+        let Some(fault_model) = fault_model(&origin.protocol) else {
+            return Err(BackupError::UnknownProtocol(origin.protocol));
         };
-        let revocations =
-            if found & HAS_REVOCATIONS == 0 { Bytes::new() } else { input.take_with_length()? };
-        let origin =
-            BackupOrigin { cluster_id, protocol, may_be_behind: found & MAY_BE_BEHIND != 0, revocations };
         let empty = State::new(empty, &Configuration::default(), fault_model);
-        if let Some(convert) = convert {
+        if let Some(convert) = convert.filter(|_| format == FORMAT_OF_0_2) {
             let pieces = (0..pieces).map(|_| input.take_with_length()).collect::<Result<_, _>>()?;
             input.finish()?;
             let mut state = convert(empty, index, digest, pieces)?;
@@ -288,9 +331,41 @@ struct BackupReader<R> {
     /// The checksum of everything read so far.
     checksum: Sha256,
     bytes: usize,
+    /// The size limit for a piece, or for a field of the header.
+    max_part_bytes: u64,
 }
 
 impl<R: Read> BackupReader<R> {
+    fn new(file: R, max_part_bytes: u64) -> Self {
+        Self { file, checksum: Sha256::new(), bytes: 0, max_part_bytes }
+    }
+
+    /// Reads the header of a backup that has one of these `formats`. Also returns the format.
+    fn header(&mut self, formats: &[u32]) -> Result<(u32, BackupHeader), BackupError> {
+        let mut head = Reader::new(self.take(FIXED_BYTES).map_err(|error| match error {
+            BackupError::Incomplete => BackupError::NotABackup,
+            error => error,
+        })?);
+        let damaged = |error: DecodeError| BackupError::Damaged(error.to_string());
+        if head.array().map_err(damaged)? != *MAGIC {
+            return Err(BackupError::NotABackup);
+        }
+        let found = head.u32().map_err(damaged)?;
+        let format = found & !(MAY_BE_BEHIND | HAS_REVOCATIONS);
+        if !formats.contains(&format) {
+            return Err(BackupError::OtherFormat { found: format });
+        }
+        let cluster_id = head.u64().map_err(damaged)?;
+        let index = Index::decode(&mut head).map_err(damaged)?;
+        let digest = Digest::decode(&mut head).map_err(damaged)?;
+        let pieces = head.u32().map_err(damaged)?;
+        let protocol = String::from_utf8_lossy(&self.take_with_length()?).into_owned();
+        let revocations = if found & HAS_REVOCATIONS == 0 { Bytes::new() } else { self.take_with_length()? };
+        let origin =
+            BackupOrigin { cluster_id, protocol, may_be_behind: found & MAY_BE_BEHIND != 0, revocations };
+        Ok((format, BackupHeader { origin, index, digest, pieces }))
+    }
+
     fn take(&mut self, count: u64) -> Result<Bytes, BackupError> {
         let mut bytes = Vec::with_capacity(count.min(MAX_RESERVED_BYTES) as usize);
         self.file.by_ref().take(count).read_to_end(&mut bytes)?;
@@ -305,6 +380,9 @@ impl<R: Read> BackupReader<R> {
     fn take_with_length(&mut self) -> Result<Bytes, BackupError> {
         let length = self.take(4)?;
         let length = length.iter().rev().fold(0, |length, byte| length << 8 | u64::from(*byte));
+        if length > self.max_part_bytes {
+            return Err(BackupError::Damaged(format!("a part of it claims to have {length} bytes")));
+        }
         self.take(length)
     }
 
@@ -332,7 +410,7 @@ impl<R: Read> BackupReader<R> {
 #[cfg(test)]
 mod tests {
     use consensusctl_core::{Keys, NodeId, Protocol as _, Signature};
-    use consensusctl_kv::{Op, PutRequest, Store};
+    use consensusctl_kv::{Op, PutRequest, SnapshotCheck, Store};
     use consensusctl_raft::Raft;
     use consensusctl_wal::FaultyDisk;
 
@@ -379,6 +457,30 @@ mod tests {
         let meta = opened.open_snapshots().unwrap().newest().unwrap();
         assert_eq!((meta.digest, opened.data_id()), (digest, data));
         assert_eq!(meta.configuration, bootstrap);
+    }
+
+    #[test]
+    fn a_copy_has_its_own_header_and_only_pieces_that_passed_their_check() {
+        let copy = |bytes: &[u8]| {
+            let mut copy = BackupCopy::begin(bytes)?;
+            copy.header.origin.revocations = vec![1; 64].into();
+            let mut check = SnapshotCheck::new(FaultModel::Crash, copy.header.index, copy.header.digest);
+            let mut output = Vec::new();
+            copy.write_to(&mut output, |number, piece| check.add(number, piece))?;
+            check.finish()?;
+            Ok::<_, BackupError>(
+                Backup::read(&output[..], Store::new(), |_| Some(FaultModel::Crash)).unwrap(),
+            )
+        };
+        let (digest, bytes) = backup("known");
+        assert_eq!(copy(&bytes).unwrap().origin.revocations, vec![1; 64]);
+        for at in 0..bytes.len() {
+            let mut damaged = bytes.clone();
+            damaged[at] ^= 1;
+            assert!(copy(&damaged).ok().is_none_or(|copy| copy.digest == digest), "byte {at}");
+        }
+        let endless = Read::chain(&bytes[..FIXED_BYTES as usize], io::repeat(0xff));
+        assert!(matches!(BackupCopy::begin(endless), Err(BackupError::Damaged(_))));
     }
 
     #[test]

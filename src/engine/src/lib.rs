@@ -98,7 +98,10 @@ mod unknown_commands;
 mod verify;
 
 pub use attestation::Attestation;
-pub use backup::{Backup, BackupError, BackupOrigin, Convert, backup_parts, write_attestation, write_backup};
+pub use backup::{
+    Backup, BackupCopy, BackupError, BackupHeader, BackupOrigin, Convert, backup_parts, write_attestation,
+    write_backup,
+};
 pub use consistency::{CHECK_INTERVAL, ConsistencyChecker, ReplayError, Results, Round, SampleRequest};
 pub use dedup::{ApplyResult, apply_slot};
 pub use executor::{Executed, Executor, ExecutorWork, Installed, Query};

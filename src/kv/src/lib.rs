@@ -133,6 +133,7 @@ pub use mvcc::lease::{Leases, MAX_LEASE_TTL, MIN_LEASE_TTL, Renewal};
 pub use pages::Pages;
 pub use session::{MAX_SESSIONS, SESSION_REPLY_BYTES, SESSION_WINDOW};
 pub use snapshot::portable::{BuildError, StoreBuilder, StoredWrite, StoredWrites};
+pub use snapshot::restore::SnapshotCheck;
 pub use snapshot::version_0_2;
 pub use store::Store;
 pub use types::auth::{

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use consensusctl_core::machine::{self, ClientTable, RestoreError, TablePart, TablePlace};
-use consensusctl_core::{Decode, DecodeError, Digest, Index, Reader, State};
+use consensusctl_core::{Configuration, Decode, DecodeError, Digest, FaultModel, Index, Reader, State};
 
 use super::layout::kind;
 use super::{FORMAT, Manifest};
@@ -90,26 +90,7 @@ impl machine::Restore<Store> for Restore {
     }
 
     fn add_decoded(&mut self, piece: DecodedPiece) -> Result<(), RestoreError> {
-        let (number, parts) = match piece.0 {
-            Decoded::Manifest(piece) => return self.add_manifest(piece),
-            Decoded::Parts(number, parts) => (number, parts),
-        };
-        let Some(missing) = &self.missing else { return Err(RestoreError::NoManifest { piece: number }) };
-        if missing.is_empty() {
-            return Err(RestoreError::AlreadyComplete { piece: number });
-        }
-        let parts = parts.map_err(|error| RestoreError::Malformed { piece: number, error })?;
-        let mut missing = missing.clone();
-        let mut found = Vec::with_capacity(parts.len());
-        for (part, digest) in parts {
-            let expected = missing.pop().filter(|(_, expected)| digest == *expected);
-            let fits = expected.filter(|(missing, _)| part.is(*missing));
-            let Some((place, _)) = fits else { return Err(RestoreError::WrongPiece { piece: number }) };
-            part.add_missing(place, &mut missing);
-            found.push((place, part));
-        }
-        self.missing = Some(missing);
-        for (place, part) in found {
+        for (place, part) in self.verify(piece)? {
             self.install(place, part);
         }
         Ok(())
@@ -134,6 +115,30 @@ impl machine::Restore<Store> for Restore {
 impl Restore {
     pub(crate) fn new(empty: State<Store>, index: Index, digest: Digest) -> Self {
         Self { index, digest, state: empty, missing: None, runs: Vec::new() }
+    }
+
+    /// Checks the next piece, and returns its parts with their places. A piece that is refused changes nothing.
+    fn verify(&mut self, piece: DecodedPiece) -> Result<Vec<(MissingPart, Part)>, RestoreError> {
+        let (number, parts) = match piece.0 {
+            Decoded::Manifest(piece) => return self.add_manifest(piece).map(|()| Vec::new()),
+            Decoded::Parts(number, parts) => (number, parts),
+        };
+        let Some(missing) = &self.missing else { return Err(RestoreError::NoManifest { piece: number }) };
+        if missing.is_empty() {
+            return Err(RestoreError::AlreadyComplete { piece: number });
+        }
+        let parts = parts.map_err(|error| RestoreError::Malformed { piece: number, error })?;
+        let mut missing = missing.clone();
+        let mut found = Vec::with_capacity(parts.len());
+        for (part, digest) in parts {
+            let expected = missing.pop().filter(|(_, expected)| digest == *expected);
+            let fits = expected.filter(|(missing, _)| part.is(*missing));
+            let Some((place, _)) = fits else { return Err(RestoreError::WrongPiece { piece: number }) };
+            part.add_missing(place, &mut missing);
+            found.push((place, part));
+        }
+        self.missing = Some(missing);
+        Ok(found)
     }
 
     fn add_manifest(&mut self, piece: Bytes) -> Result<(), RestoreError> {
@@ -217,6 +222,29 @@ impl Restore {
             }
             _ => {} // An outline contains only digests.
         }
+    }
+}
+
+/// Checks the pieces of a snapshot as [`Restore`] does, but keeps none of their keys. So its memory does not grow with the
+/// store.
+#[derive(Debug)]
+pub struct SnapshotCheck(Restore);
+
+impl SnapshotCheck {
+    /// Begins to check the snapshot with this index and digest, from a cluster with this `fault_model`.
+    pub fn new(fault_model: FaultModel, index: Index, digest: Digest) -> Self {
+        Self(Restore::new(State::new(Store::new(), &Configuration::default(), fault_model), index, digest))
+    }
+
+    /// Checks the next piece.
+    pub fn add(&mut self, number: u32, piece: Bytes) -> Result<(), RestoreError> {
+        let piece = DecodedPiece::new(&self.0.state, number, piece, decode_part);
+        self.0.verify(piece).map(drop)
+    }
+
+    /// Checks that no piece is missing.
+    pub fn finish(self) -> Result<(), RestoreError> {
+        self.0.into_state().map(drop)
     }
 }
 

@@ -81,6 +81,9 @@ proptest! {
         let mut store = populated_store(fault_model, &before);
         let snapshot = crate::Store::snapshot(&mut store, piece_bytes);
         let mut restored = restore(fault_model, &snapshot, &pieces(&snapshot)).unwrap();
+        let mut check = crate::SnapshotCheck::new(fault_model, snapshot.index(), snapshot.digest());
+        (0..).zip(pieces(&snapshot)).try_for_each(|(number, piece)| check.add(number, piece)).unwrap();
+        check.finish().unwrap();
         prop_assert_eq!(restored.applied(), store.applied());
         prop_assert_eq!(restored.digest(), store.digest());
         for op in &after {
@@ -129,10 +132,14 @@ proptest! {
         let good = std::mem::replace(&mut pieces[number], damaged.into());
 
         let mut restore = crate::Store::restore(slow(fault_model), snapshot.index(), snapshot.digest());
+        let mut check = crate::SnapshotCheck::new(fault_model, snapshot.index(), snapshot.digest());
         for (number, piece) in (0..).zip(&pieces[..number]) {
             restore.add(number, piece.clone()).unwrap();
+            check.add(number, piece.clone()).unwrap();
         }
         restore.add(number as u32, pieces[number].clone()).unwrap_err();
+        check.add(number as u32, pieces[number].clone()).unwrap_err();
+        check.finish().unwrap_err();
         // Only this piece is refused. After the correct one from another source, the rest is accepted.
         restore.add(number as u32, good).unwrap();
         for (number, piece) in (0..).zip(&pieces).skip(number + 1) {

@@ -1,16 +1,17 @@
-//! A node's state as a stream of bytes, for etcd's `Snapshot`. The stream is a [`Backup`], or under etcd's flags a
+//! A node's state as a stream of bytes, for etcd's `Snapshot`. The stream is a [`Backup`](consensusctl_engine::Backup), or under etcd's flags a
 //! [`SnapshotFile`].
 
 use std::fs::File;
-use std::io::{self, BufReader, BufWriter, Read as _, Seek as _, Write as _};
+use std::io::{self, BufWriter, Read, Seek as _, Write as _};
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use consensusctl_client::proto::pb::etcdserverpb::SnapshotResponse;
 use consensusctl_client::{Client, Download};
+use consensusctl_core::text::excerpt;
 use consensusctl_core::{Digest, FaultModel, Sha256};
-use consensusctl_engine::{Backup, BackupOrigin, backup_parts, write_backup};
-use consensusctl_kv::{Store, StoredPassword};
+use consensusctl_engine::{BackupCopy, BackupError, BackupOrigin, backup_parts};
+use consensusctl_kv::{SnapshotCheck, Store, StoredPassword};
 use consensusctl_net::tls::Revocations;
 use tokio::runtime;
 use tokio::sync::{OwnedMutexGuard, mpsc};
@@ -18,7 +19,6 @@ use tokio::task::spawn_blocking;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use crate::admission::budget::memory_budget;
 use crate::admission::stream_limit::Share;
 use crate::api::errors::{client_error, node_error};
 use crate::api::version::CLUSTER_VERSION;
@@ -33,13 +33,6 @@ const PIECE_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The size of the pieces in which a file is sent, in bytes.
 const PIECE_BYTES: u64 = 1 << 20;
-
-/// How many bytes a downloaded snapshot may have besides its keys and values, for sessions, leases and deletions.
-/// Without a limit, a replica could fill the gateway's disk.
-const MAX_BESIDES_KEYS: u64 = 1 << 30;
-
-/// A gateway loads a store only if the store takes at most this fraction of the gateway's memory.
-const VERIFIED_STORE_DIVISOR: u64 = 3;
 
 /// The stream of responses that carries a snapshot to a client.
 pub(crate) type SnapshotResponses = ReceiverStream<Result<SnapshotResponse, Status>>;
@@ -106,7 +99,7 @@ fn send_as_etcd(store: &Store, origin: &BackupOrigin, sink: &mut SnapshotSink) -
 /// Downloads a snapshot from the cluster, and streams it to a gateway's caller.
 ///
 /// The snapshot is buffered in a temporary file, so that it can be verified before any of it is sent. `turn` is
-/// held until the file is complete. To verify a snapshot under BFT, the gateway has to load the store.
+/// held until the file is complete.
 pub(super) async fn relay(
     client: &Client,
     cluster_id: u64,
@@ -114,32 +107,22 @@ pub(super) async fn relay(
     permit: Share,
     turn: OwnedMutexGuard<()>,
 ) -> Result<SnapshotResponses, Status> {
-    let cluster = client.maintenance().await.map_err(client_error)?;
-    let size = cluster.sizes().await.map(|[size, _]| size.unsigned_abs());
-    let size = size.ok_or_else(|| Status::unavailable("too few nodes report the size of the store"))?;
-    if is_byzantine && size > memory_budget() / VERIFIED_STORE_DIVISOR {
-        return Err(Status::resource_exhausted(format!(
-            "to verify a snapshot of this store, the gateway needs {} MiB of memory: give it more, or use `backup save`",
-            (size * VERIFIED_STORE_DIVISOR).div_ceil(1 << 20)
-        )));
-    }
     let mut origin = BackupOrigin { cluster_id, ..BackupOrigin::default() };
     if is_byzantine {
+        let cluster = client.maintenance().await.map_err(client_error)?;
         let agreed = cluster.revocations(&Revocations::default()).await;
         let agreed =
             agreed.ok_or_else(|| Status::unavailable("too few nodes report the revoked certificates"))?;
         origin.revocations = agreed.report().entries;
     }
     let mut sources = client.download().await.map_err(client_error)?;
-    let runtime = runtime::Handle::current();
     Ok(respond(permit, move |sink| {
         let mut file = Err(Status::unavailable("no node has the state"));
         while file.is_err()
             && !sink.responses.is_closed()
-            && let Some(source) = runtime.block_on(sources.next())
+            && let Some(source) = sink.runtime.block_on(sources.next())
         {
-            let max_bytes = size.saturating_mul(2).saturating_add(MAX_BESIDES_KEYS);
-            file = source.map_err(client_error).and_then(|it| fetch(sink, it, &origin, max_bytes));
+            file = source.map_err(client_error).and_then(|it| fetch(sink, it, &origin));
         }
         drop(turn);
         let mut file = file?;
@@ -156,45 +139,59 @@ pub(super) async fn relay(
 
 /// Downloads a snapshot of the store to an anonymous temporary file.
 ///
-/// Under BFT, fails if the snapshot exceeds `max_bytes`, or does not have the digest on which the replicas agree.
-/// The file then gets the `agreed` revocations.
-fn fetch(
-    SnapshotSink { runtime, responses, .. }: &SnapshotSink,
-    mut download: Download,
-    agreed: &BackupOrigin,
-    max_bytes: u64,
-) -> Result<File, Status> {
-    let wrong = || Err(Status::unavailable("the state differs from the one on which the nodes agree"));
+/// Under BFT, fails at the first piece that does not belong to the state on which the replicas agree. The file then gets
+/// the `agreed` revocations.
+fn fetch(sink: &SnapshotSink, download: Download, agreed: &BackupOrigin) -> Result<File, Status> {
     let mut file = tempfile::tempfile()?;
-    while let Some((bytes, _)) = runtime.block_on(download.next()).map_err(client_error)? {
-        if responses.is_closed() {
-            return Err(Status::cancelled("the caller is gone"));
-        }
-        file.write_all(&bytes)?;
-        if download.expected.is_some() && file.stream_position()? > max_bytes {
-            return wrong();
-        }
-    }
-    let Some(expected) = download.expected else { return Ok(file) };
-    file.rewind()?;
-    // The digest covers neither the header nor an attestation.
-    let fault_model = |protocol: &str| {
-        Some(registry::find(protocol)?.fault_model).filter(|it| *it == FaultModel::Byzantine)
+    let expected = download.expected;
+    let mut input = DownloadReader { sink, download, unread: Bytes::new() };
+    let fetched = match expected {
+        Some(digest) => copy_verified(input, digest, agreed, &mut file),
+        None => io::copy(&mut input, &mut file).map(drop).map_err(BackupError::from),
     };
-    let Ok(Backup { digest, origin, attestation: None, mut state, .. }) =
-        Backup::read(BufReader::new(&file), Store::new(), fault_model)
-    else {
-        return wrong();
-    };
-    if digest != expected || origin.cluster_id != agreed.cluster_id || origin.may_be_behind {
-        return wrong();
-    }
-    if origin.revocations != agreed.revocations {
-        file = tempfile::tempfile()?;
-        let origin = BackupOrigin { revocations: agreed.revocations.clone(), ..origin };
-        write_backup(&origin, &*state.snapshot(), &mut file)?;
-    }
+    fetched.map_err(|why| Status::unavailable(format!("the node's snapshot cannot be used: {why}")))?;
     Ok(file)
+}
+
+fn copy_verified(
+    input: impl Read,
+    digest: Digest,
+    agreed: &BackupOrigin,
+    output: &mut File,
+) -> Result<(), BackupError> {
+    let mut copy = BackupCopy::begin(input)?;
+    let header = &mut copy.header;
+    // The digest covers only the pieces.
+    let protocol = std::mem::take(&mut header.origin.protocol);
+    if registry::find(&protocol).is_none_or(|entry| entry.fault_model != FaultModel::Byzantine) {
+        return Err(BackupError::UnknownProtocol(excerpt(&protocol)));
+    }
+    header.origin = BackupOrigin { protocol, ..agreed.clone() };
+    header.digest = digest;
+    let mut check = SnapshotCheck::new(FaultModel::Byzantine, header.index, digest);
+    copy.write_to(output, |number, piece| check.add(number, piece))?;
+    Ok(check.finish()?)
+}
+
+/// Reads a download on a thread that may block, for as long as the caller of `sink` waits for it.
+struct DownloadReader<'a> {
+    sink: &'a SnapshotSink,
+    download: Download,
+    unread: Bytes,
+}
+
+impl Read for DownloadReader<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.unread.is_empty() {
+            if self.sink.responses.is_closed() {
+                return Err(io::Error::other("the caller is gone"));
+            }
+            let next = self.sink.runtime.block_on(self.download.next()).map_err(io::Error::other)?;
+            let Some((bytes, _)) = next else { break };
+            self.unread = bytes;
+        }
+        (&mut self.unread).reader().read(buffer)
+    }
 }
 
 /// Sends the pieces of a snapshot to a client, from a thread that may block.

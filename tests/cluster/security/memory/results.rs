@@ -1,6 +1,10 @@
 //! A client makes many small requests with huge results, or does not read the results.
 
+use std::fs::File;
+use std::io::Write as _;
+
 use consensusctl_client::proto::pb::etcdserverpb::kv_client::KvClient;
+use consensusctl_client::proto::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use consensusctl_client::proto::pb::etcdserverpb::{self as pb, request_op::Request};
 use consensusctl_client::{Client, Options};
 use consensusctl_kv::KeyRange;
@@ -17,6 +21,17 @@ fn txn(requests: impl IntoIterator<Item = Request>) -> pb::TxnRequest {
 
 fn put(key: String) -> Request {
     Request::RequestPut(pb::PutRequest { key: key.into(), ..Default::default() })
+}
+
+/// Writes this many keys from `k000` on, each with 1 MiB.
+async fn fill(client: &mut KvClient<Channel>, keys: usize) {
+    for number in 0..keys {
+        let key = format!("k{number:03}").into();
+        client
+            .put(pb::PutRequest { key, value: vec![0; 1 << 20].into(), ..Default::default() })
+            .await
+            .unwrap();
+    }
 }
 
 fn one_node(protocol: &'static str, call_memory_mib: usize) -> Lab {
@@ -146,11 +161,7 @@ fn a_gateway_holds_only_the_part_of_a_large_deletion_that_its_callers_watch() {
         let gateway = Gateway::start(&lab, &["--call-memory-bytes", "67108864"]);
         tokio::runtime::Runtime::new().unwrap().block_on(async {
             let mut client = KvClient::connect(format!("http://{}", lab.address(1))).await.unwrap();
-            for number in 0..KEYS {
-                let key = format!("k{number:03}").into();
-                let value = vec![0; 1 << 20].into();
-                client.put(pb::PutRequest { key, value, ..Default::default() }).await.unwrap();
-            }
+            fill(&mut client, KEYS).await;
             let caller = Client::connect(&[&gateway.address], Options::default()).await.unwrap();
             let mut watch = caller.watch(&KeyRange::prefix("k00".into()), 1);
             let mut see_all_keys = async || {
@@ -169,5 +180,30 @@ fn a_gateway_holds_only_the_part_of_a_large_deletion_that_its_callers_watch() {
             let added = mib(gateway.pid(), "VmHWM:").unwrap() - before;
             assert!(added < KEYS as u64 * 2 / 3, "{protocol}: the deletion has added {added} MiB");
         });
+    }
+}
+
+#[test]
+fn a_gateway_passes_on_a_snapshot_without_holding_the_store() {
+    const KEYS: usize = 100;
+
+    for protocol in ["raft", "pbft"] {
+        let lab = one_node(protocol, 256);
+        let gateway = Gateway::start(&lab, &[]);
+        let before = mib(gateway.pid(), "VmRSS:").unwrap();
+        let path = lab.dir.path().join("saved");
+        let mut file = File::create(&path).unwrap();
+        tokio::runtime::Runtime::new().unwrap().block_on(async {
+            fill(&mut KvClient::connect(format!("http://{}", lab.address(1))).await.unwrap(), KEYS).await;
+            let mut client = MaintenanceClient::connect(format!("http://{}", gateway.address)).await.unwrap();
+            let mut responses = client.snapshot(pb::SnapshotRequest {}).await.unwrap().into_inner();
+            while let Some(response) = responses.message().await.unwrap() {
+                file.write_all(&response.blob).unwrap();
+            }
+        });
+        let added = mib(gateway.pid(), "VmHWM:").unwrap() - before;
+        assert!(added < KEYS as u64 * 2 / 3, "{protocol}: the snapshot has added {added} MiB");
+        let verified = lab.run(&["backup", "verify", path.to_str().unwrap()]).ok().stdout;
+        assert!(verified.contains(&format!("{KEYS} keys")), "{verified}");
     }
 }
