@@ -195,6 +195,10 @@ impl ConnectionSlots {
         [(Limit::Connections, connections), (Limit::CallMemory, memory)]
     }
 
+    fn is_plentiful_with(&self, more_bytes: usize) -> bool {
+        self.0.held.load(Ordering::Relaxed) + more_bytes < self.limit() / 4
+    }
+
     fn now(&self) -> u64 {
         self.0.start.elapsed().as_millis() as u64
     }
@@ -350,6 +354,11 @@ impl ConnectionMemory {
         held
     }
 
+    /// Like [`hold`](Self::hold), but only for a client, and if memory stays [plentiful](HeldMemory::is_plentiful).
+    pub(crate) fn hold_if_plentiful(&self, bytes: usize) -> Option<HeldMemory> {
+        (self.state.account.get().is_none() && self.slots.is_plentiful_with(bytes)).then(|| self.hold(bytes))
+    }
+
     /// Counts `bytes` towards the member's memory quota if the connection belongs to a cluster member.
     ///
     /// Returns `None` for a client's connection. Use this for memory that is limited separately for clients.
@@ -420,7 +429,7 @@ impl HeldMemory {
 
     /// Whether all connections together hold less than a quarter of their memory limit.
     pub(crate) fn is_plentiful(&self) -> bool {
-        self.memory.slots.0.held.load(Ordering::Relaxed) < self.limit() / 4
+        self.memory.slots.is_plentiful_with(0)
     }
 
     /// Whether the connection has been told to close.

@@ -44,6 +44,10 @@ pub(super) const POLL: Duration = Duration::from_millis(100);
 /// before it gets more.
 const SHARES: usize = 3;
 
+/// A connection that holds this many bytes of results waits, however much memory is free. More would not fill its socket
+/// any better, and new memory costs as much time as encoding a result does.
+const MAX_SHARE_BYTES: usize = 32 << 20;
+
 /// Returns the capacity in bytes for a [`FairQueue`] of results, so that the results never take more than half of
 /// `call_memory`.
 ///
@@ -123,7 +127,7 @@ impl ResultQueue {
     pub(super) fn new(call_memory: usize) -> Arc<Self> {
         let capacity = capacity_for_results(call_memory).max(call_memory / 4);
         let queue = FairQueue::new(capacity);
-        let share = capacity.div_ceil(SHARES);
+        let share = capacity.div_ceil(SHARES).min(MAX_SHARE_BYTES);
         Arc::new(Self { queue, share, sending: Mutex::default() })
     }
 

@@ -25,8 +25,8 @@ fn is_too_large(bytes: usize, memory: &ConnectionMemory) -> bool {
     memory.max_result_bytes() < MAX_RESULT_BYTES && bytes > memory.max_result_bytes()
 }
 
-/// Waits for room for the `answer` to a read. An answer would take memory while it waits, so it is dropped, and
-/// `read_again` produces another.
+/// Waits for room for the `answer` to a read. An answer may take memory while it waits. So unless there is plenty, it is
+/// dropped, and `read_again` produces another.
 pub(super) async fn room_for_read<F: Future<Output = ExecuteResult>>(
     caller: &Caller,
     mut answer: Answer,
@@ -49,6 +49,8 @@ pub(super) async fn room_for_read<F: Future<Output = ExecuteResult>>(
         let mut reserving = Box::pin(memory.reserve(reserved_bytes));
         let (room, _held) = if let Some(reserved) = (&mut reserving).now_or_never() {
             reserved
+        } else if let Some(_waiting) = memory.hold_if_plentiful(bytes) {
+            reserving.await
         } else {
             drop(answer);
             let reserved = reserving.await;
