@@ -53,7 +53,7 @@ impl ProvenanceArgs {
         let named = self.signed_by.as_deref().map(ClusterConfig::load).transpose()?;
         let Some(source) = named.or(saved).or(own) else {
             if should_be_signed(backup) {
-                context.out.note("the backup's signatures were not checked: name its cluster's configuration with --signed-by");
+                context.out.warn("the backup's signatures were not checked: name its cluster's configuration with --signed-by");
             }
             return Ok(());
         };

@@ -294,8 +294,7 @@ impl Handshake {
             && ours != theirs
         {
             return Err(HandshakeError::Refused(format!(
-                "node {peer} started {}, but this replica {}: empty the data directory that is wrong, and start that node as \
-                 the others were started",
+                "node {peer} started {}, but this replica {}: empty the wrong one's data directory",
                 first_state(theirs),
                 first_state(ours)
             )));

@@ -63,7 +63,7 @@ impl OwnHost {
         let access = self.credentials.access()?;
         let status = Cluster::of(&self.config, &self.config_file, access).status(true).await?;
         let findings = findings_of_one_node(&status, self.id);
-        let is_down = findings.iter().any(|finding| finding.kind() == FindingKind::NodeDown);
+        let is_down = findings.iter().any(|it| it.kind() == FindingKind::NodeDown && it.nodes() == [self.id]);
         let site = Site::Hosts(vec![("--config", self.config_file.display().to_string())]);
         if is_down && let Some(causes) = self.causes_of_absence(context, &status, &site) {
             return Ok((causes, status));

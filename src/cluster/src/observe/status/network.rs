@@ -57,6 +57,7 @@ impl<'a> Network<'a> {
     }
 
     /// Splits the nodes into groups that are completely cut off from each other, sorted from smallest to largest.
+    /// Among groups of one size, those with a refused node come first.
     fn groups(&self) -> Vec<BTreeSet<NodeId>> {
         let mut groups: Vec<BTreeSet<NodeId>> = Vec::new();
         for &id in &self.ids {
@@ -65,7 +66,7 @@ impl<'a> Network<'a> {
                 groups.extract_if(.., |group| group.iter().any(reaches)).flatten().chain([id]).collect();
             groups.push(merged);
         }
-        groups.sort_by_key(BTreeSet::len);
+        groups.sort_by_key(|group| (group.len(), group.iter().all(|id| self.refusal_of(*id).is_none())));
         groups
     }
 
@@ -174,21 +175,23 @@ impl<'a> Network<'a> {
         symptom
     }
 
-    /// Diagnoses why `node` is cut off, based on the errors that other nodes get when they connect to it.
-    ///
-    /// Returns `Finding::Untrusted` for a certificate problem, `Finding::Isolated` for another refusal, and else `None`.
+    /// The finding that most nodes are refused when they connect to `node`, if they are: `Finding::Untrusted` for a
+    /// certificate problem, and `Finding::Isolated` otherwise.
     fn refusal_of(&self, node: NodeId) -> Option<Finding> {
-        let mut refusal = None;
-        for link in self.links.values().filter(|link| link.peer == node) {
-            match &link.dial_error {
-                Some(DialError::Tls(problem)) if problem.is_about_certificate() => {
-                    return Some(Finding::Untrusted { node, problem: problem.clone() });
-                }
-                Some(error) if error.is_refusal() => refusal = Some(error.clone()),
-                _ => {}
-            }
+        let links = self.links.values().filter(|link| link.peer == node);
+        let errors = links.clone().filter_map(|link| link.dial_error.as_ref());
+        let refusals: Vec<_> = errors.filter(|error| error.is_refusal()).collect();
+        if 2 * refusals.len() <= links.count() {
+            return None;
         }
-        refusal.is_some().then_some(Finding::Isolated { node, refusal })
+        let untrusted = refusals.iter().find_map(|error| match error {
+            DialError::Tls(problem) if problem.is_about_certificate() => Some(problem.clone()),
+            _ => None,
+        });
+        Some(match untrusted {
+            Some(problem) => Finding::Untrusted { node, problem },
+            None => Finding::Isolated { node, refusal: refusals.last().copied().cloned() },
+        })
     }
 
     /// The finding that a node's clock is wrong, if the clock differs from the clocks of most peers.

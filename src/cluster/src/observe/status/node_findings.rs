@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use consensusctl_core::{NodeId, Suspicion};
-use consensusctl_telemetry::{Latency, NodeStatus, Problem, ProblemKind, Recent, TlsProblem};
+use consensusctl_telemetry::{DialError, Latency, NodeStatus, Problem, ProblemKind, Recent, TlsProblem};
 
 use super::finding::{Absence, Finding, FindingKind, LinkSymptom, Severity};
 use super::no_answer::Silence;
@@ -53,14 +53,23 @@ pub fn findings_of_one_node(status: &ClusterStatus, id: NodeId) -> Vec<Finding> 
     };
     let mut findings = of_report(report);
     if findings.iter().all(|finding| finding.kind() != FindingKind::LoopbackOnly) {
-        // The replica itself says why it is turned away.
-        let turned_away = report.measurements.links.iter().filter(|link| link.is_turned_away());
-        let explained: Vec<_> = turned_away.map(|link| ProblemKind::PeerLost(link.peer)).collect();
-        let is_open = |problem: &Problem| is_about_link(problem.kind) && !explained.contains(&problem.kind);
-        let of_links = report.problems().into_iter().filter(is_open);
+        // Only silence points to the network. The replica itself says why it is turned away.
+        let mut problems = report.problems();
+        for link in &report.measurements.links {
+            let is_closed = link.dial_error == Some(DialError::PortClosed);
+            if is_closed || link.is_turned_away() {
+                problems.retain(|problem| problem.kind != ProblemKind::PeerLost(link.peer));
+            }
+            if let Some(peer) = status.node(link.peer).filter(|_| is_closed && !link.is_heard()) {
+                let absence = Absence::PortClosed { address: peer.address.clone() };
+                findings.push(Finding::Absent { node: peer.id, absence });
+            }
+        }
+        let of_links = problems.into_iter().filter(|problem| is_about_link(problem.kind));
         findings.extend(of_links.map(|problem| Finding::Reported { node: Some(id), problem, file: None }));
     }
-    if !report.replica.why.is_empty() && findings.iter().all(|finding| finding.severity() > Severity::Fault) {
+    let is_cause = |it: &Finding| it.severity() <= Severity::Fault && it.kind() != FindingKind::NodeDown;
+    if !report.replica.why.is_empty() && !findings.iter().any(is_cause) {
         findings.push(Finding::Unwell { node: id, reasons: report.replica.why.clone() });
     }
     Finding::sort(&mut findings);

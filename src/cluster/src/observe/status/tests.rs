@@ -513,6 +513,36 @@ fn each_node_whose_links_are_refused_has_its_finding() {
 }
 
 #[test]
+fn of_founders_that_wait_only_the_one_that_all_others_refuse_is_named() {
+    for odd in 1..=4 {
+        let mut nodes = linked(|_, _| 1);
+        let refusal = DialError::RejectedByPeer { reason: "another backup".to_owned() };
+        for (id, node) in (1..=4).zip(&mut nodes) {
+            for link in &mut report(node).measurements.links {
+                link.silent_ms = 9000;
+                let is_refused = id == odd || link.peer.0 == odd;
+                link.dial_error = Some(if is_refused { refusal.clone() } else { DialError::Founding });
+            }
+        }
+        let mut findings = status_of(nodes).findings;
+        findings.retain(|finding| finding.kind() == FindingKind::NodeIsolated);
+        assert_eq!(findings, [Finding::Isolated { node: NodeId(odd), refusal: Some(refusal) }]);
+    }
+}
+
+#[test]
+fn on_its_own_host_a_node_calls_a_peer_down_whose_port_is_closed() {
+    let mut nodes = linked(|_, _| 1);
+    let link = &mut report(&mut nodes[0]).measurements.links[0];
+    link.silent_ms = 9000;
+    link.dial_error = Some(DialError::PortClosed);
+    let mut findings = findings_of_one_node(&status_of(nodes), NodeId(1));
+    findings.retain(|finding| finding.severity() <= Severity::Fault);
+    let absence = Absence::PortClosed { address: "127.0.0.1:5002".to_owned() };
+    assert_eq!(findings, [Finding::Absent { node: NodeId(2), absence }]);
+}
+
+#[test]
 fn the_network_is_not_blamed_for_the_silence_of_nodes_that_do_not_know_a_member() {
     let mut nodes = linked(|_, _| 1);
     report(&mut nodes[3]).measurements.links.iter_mut().for_each(|link| link.silent_ms = 9000);
