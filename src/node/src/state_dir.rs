@@ -34,9 +34,14 @@ fn absolute(variable: &str) -> Result<PathBuf, String> {
 ///
 /// Returns `None` if there is no marker yet, and the state directory cannot be written, as in many containers.
 pub fn default_marker(state: &Path, cluster: u64, node: NodeId) -> Option<PathBuf> {
+    file_beside_markers(state, &format!("node-{node}-of-{cluster:016x}"))
+}
+
+/// Like [`default_marker`], for any file that has to outlast a node's data directory.
+pub fn file_beside_markers(state: &Path, name: &str) -> Option<PathBuf> {
     let folder = state.join(MARKERS);
-    let marker = folder.join(format!("node-{node}-of-{cluster:016x}"));
+    let file = folder.join(name);
     let is_writable = DirBuilder::new().recursive(true).mode(0o700).create(&folder).is_ok()
         && access(&folder, AccessFlags::W_OK).is_ok();
-    (is_writable || marker.exists()).then_some(marker)
+    (is_writable || file.exists()).then_some(file)
 }

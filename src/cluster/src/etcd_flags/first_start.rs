@@ -3,20 +3,20 @@
 //! "The first start" in `docs/reference/etcd-flags.md` lists the cases.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use consensusctl_core::{DataId, NodeId, Sha256};
 use consensusctl_engine::{Backup, Salvage};
 use consensusctl_kv::Store;
 use consensusctl_net::tls::Credentials;
-use consensusctl_node::{Objection, new_data_id, wall_time};
+use consensusctl_node::{Objection, file_beside_markers, new_data_id, wall_time};
 use consensusctl_server::etcd_snapshot::RestoredCluster;
 use consensusctl_server::registry;
 use consensusctl_telemetry::Advertised;
 use consensusctl_wal::{RealDisk, directory_owner};
 
 use super::EtcdFlags;
-use super::directory::{Contents, EtcdDir, Identity};
+use super::directory::{Contents, EtcdDir, Identity, read_advertised};
 use super::join::{check_no_original, join};
 use super::urls::{NodeUrls, Url, member_address};
 use crate::backup::restore_from;
@@ -105,9 +105,9 @@ pub(super) fn cluster_of(identity: &Identity) -> ClusterConfig {
     }
 }
 
-/// The addresses of the members other than the founders that the files in `dir` name, although the node's log is gone.
-fn later_members(dir: &EtcdDir, founder: &Identity) -> BTreeSet<String> {
-    let mut advertised = dir.advertised();
+/// The addresses of the members other than the founders that `files` name, although the node's log is gone.
+fn later_members(files: &[PathBuf], founder: &Identity) -> BTreeSet<String> {
+    let mut advertised: BTreeMap<_, _> = files.iter().flat_map(|file| read_advertised(file)).collect();
     advertised.retain(|id, _| !founder.members.contains_key(id));
     let first_urls = advertised.values().filter_map(|member| member.peer_urls.first());
     first_urls.filter_map(|url| Url::parse(url).ok()?.address()).collect()
@@ -161,9 +161,18 @@ impl EtcdFlags {
             }
             Contents::Empty => {
                 let founder = self.as_founder(urls)?;
-                let later_members = later_members(dir, &founder.identity);
+                let later_members =
+                    later_members(&self.advertised_files(dir, urls, state), &founder.identity);
                 if !later_members.is_empty() {
-                    return self.join(dir, later_members, urls, credentials).await;
+                    let hint = format!(
+                        "this node was a member of that cluster: start the others; to give the cluster up, remove \
+                         {}/member, and pass a new --initial-cluster-token",
+                        dir.path.display()
+                    );
+                    return self
+                        .join(dir, later_members, urls, credentials)
+                        .await
+                        .map_err(|it| it.hint(hint));
                 }
                 return Ok((founder.begin_empty(dir)?, Some(DataId::BOOTSTRAP)));
             }
@@ -201,6 +210,23 @@ impl EtcdFlags {
         // The cases that have returned above have no data, and so are no copy.
         check_no_original(dir, &identity, credentials).await?;
         Ok((identity, None))
+    }
+
+    /// The files with the names and URLs of the members: one in `dir`, and one in the `state` directory, which outlasts a
+    /// lost disk. A start with another directory, peer URL, founders or token does not find the second.
+    pub(super) fn advertised_files(
+        &self,
+        dir: &EtcdDir,
+        urls: &NodeUrls,
+        state: Option<&StateDir>,
+    ) -> Vec<PathBuf> {
+        let path = std::path::absolute(&dir.path).unwrap_or_else(|_| dir.path.clone());
+        let flags = ["initial-cluster", "initial-cluster-token"].map(|name| self.text(name));
+        let start =
+            [&path.to_string_lossy(), &*member_address(&urls.for_peers), flags[0], flags[1]].join("\0");
+        let name = format!("members-{}.json", hex::encode(&Sha256::digest(start.as_bytes()).0[..8]));
+        let outside = state.and_then(|state| file_beside_markers(state.path(), &name));
+        outside.into_iter().chain([dir.advertised_file()]).collect()
     }
 
     /// Joins the cluster of the members in `--initial-cluster` and at the addresses `known`.

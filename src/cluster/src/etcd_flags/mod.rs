@@ -95,7 +95,7 @@ impl EtcdFlags {
             mode,
             ports,
             advertised,
-            advertised_file: dir.advertised_file(),
+            advertised_files: self.advertised_files(&dir, &urls, state),
             replaced_cluster: identity.replaced_cluster,
         }));
         let start = NodeStart {

@@ -22,6 +22,8 @@ const PARALLEL_CASES: usize = 6;
 enum Directory {
     /// The node's host was set up again, with the same steps as the first time.
     Empty,
+    /// The data directory is gone, but the host has its other files.
+    Lost,
     /// The log is gone, but other files are there.
     Partial,
     /// It has the data of node 1 of another cluster.
@@ -56,6 +58,7 @@ impl Case {
                 false
             }
             Self(_, Directory::Intact, _) => true,
+            Self(way, Directory::Lost, _) => way.has_etcd_flags(),
             Self(way, Directory::Empty, _) => way.catches_up() && !self.is_undecidable(),
         }
     }
@@ -74,6 +77,7 @@ impl Case {
         let mut other = Site::new(way);
         match directory {
             Directory::Empty => site.rebuild(1),
+            Directory::Lost => site.remove_data(1),
             Directory::Partial => site.remove_log(1),
             Directory::Foreign => {
                 other.found();
@@ -132,7 +136,9 @@ impl Case {
 fn all_cases() -> Vec<Case> {
     let mut cases = Vec::new();
     for way in Way::ALL {
-        for directory in [Directory::Empty, Directory::Partial, Directory::Foreign, Directory::Intact] {
+        for directory in
+            [Directory::Empty, Directory::Lost, Directory::Partial, Directory::Foreign, Directory::Intact]
+        {
             for peers in [Peers::New, Peers::Running, Peers::Down, Peers::Empty] {
                 let is_whole = matches!(directory, Directory::Empty | Directory::Intact);
                 let case = Case(way, directory, peers);
@@ -173,6 +179,7 @@ fn empty_nodes_do_not_found_a_cluster_that_exists() {
         matches!(
             case,
             Case(Way::Grown(_), Directory::Empty, Peers::Running | Peers::Down)
+                | Case(Way::Grown(_), Directory::Lost, Peers::Down)
                 | Case(Way::Create(_), Directory::Empty, Peers::Empty)
         )
     };

@@ -146,6 +146,10 @@ impl Site {
         }
     }
 
+    pub(super) fn remove_data(&self, id: u64) {
+        remove(&self.data(id));
+    }
+
     pub(super) fn remove_log(&self, id: u64) {
         let log = match self.way {
             Way::Static(_) | Way::Grown(_) => "member/consensusctl/node",
@@ -183,6 +187,7 @@ impl Site {
         if self.way == Way::Grown(Program::Ours) {
             let members = self.data(1).join("member/consensusctl/members.json");
             let last = self.peer_url(self.size());
+            // It writes this file after the one in its state directory.
             eventually("it knows all", || fs::read_to_string(&members).ok()?.find(&last));
             for id in 1..=self.size() {
                 let ready = || crate::support::http(&self.lab.address(id), "GET /readyz", &[], "").0 == 200;
