@@ -555,13 +555,11 @@ fn the_network_is_not_blamed_for_the_silence_of_nodes_that_do_not_know_a_member(
 
 #[test]
 fn one_replica_alone_cannot_explain_why_another_does_not_answer() {
-    let claims: [(Silence, fn(&mut NodeStatus)); 2] = [
-        (Silence::Closed, |report| report.recent.peer_restarts = [(NodeId(4), 9)].into()),
-        (Silence::Frozen, |report| {
-            report.measurements.links[2].round_trip = Some(Latency { min_us: 900_000, median_us: 900_000 });
-        }),
-    ];
-    for (silence, claim) in claims {
+    let claim = |report: &mut NodeStatus| {
+        report.recent.peer_restarts = [(NodeId(4), 9)].into();
+        report.measurements.links[2].round_trip = Some(Latency { min_us: 900_000, median_us: 900_000 });
+    };
+    for silence in [Silence::Closed, Silence::Frozen] {
         let is_believed = |witnesses: usize| {
             let mut nodes = linked(|_, _| 1);
             nodes[3].1 = Some(Err(NoAnswer { silence, ..NoAnswer::denied(String::new()) }));
