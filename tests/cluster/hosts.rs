@@ -248,7 +248,7 @@ fn doctor_examines_the_node_of_its_host_without_the_operators_key() {
     let status = ["status", "--endpoints", &hosts.lab.address(2), "--cert", &hosts.key("node-1.pem")];
     assert_ne!(hosts.lab.run(&status).code, 0);
     hosts.nodes.pop();
-    eventually("the lost peer is found", || (kinds(&hosts.lab) == ["link-cut"]).then_some(()));
+    eventually("the lost peer is found", || (kinds(&hosts.lab) == ["node-down"]).then_some(()));
     hosts.nodes.clear();
     assert_eq!(kinds(&hosts.lab), ["node-down"]);
     std::fs::write(hosts.data(1).join("identity"), "damaged").unwrap();
