@@ -265,7 +265,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_connection_that_does_not_read_delays_only_itself() {
         let [stuck, other] = connections();
-        let _unread = [stuck.reserve(LIST).await, stuck.reserve(LIST).await].map(Room::begin_sending);
+        let _unread =
+            [stuck.reserve(MAX_SHARE_BYTES - 1).await, stuck.reserve(LIST).await].map(Room::begin_sending);
         assert!(timeout(2 * GRACE_PERIOD, stuck.reserve(LIST)).await.is_err());
         assert!(other.reserve(LIST).now_or_never().is_some());
         assert!(!is_evicted(&stuck));

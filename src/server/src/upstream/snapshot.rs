@@ -1,5 +1,5 @@
-//! A node's state as a stream of bytes, for etcd's `Snapshot`. The stream is a [`Backup`](consensusctl_engine::Backup), or under etcd's flags a
-//! [`SnapshotFile`].
+//! A node's state as a stream of bytes, for etcd's `Snapshot`. The stream is a
+//! [`Backup`](consensusctl_engine::Backup), or under etcd's flags a [`SnapshotFile`].
 
 use std::fs::File;
 use std::io::{self, BufWriter, Read, Seek as _, Write as _};
