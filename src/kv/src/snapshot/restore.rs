@@ -225,7 +225,7 @@ impl Restore {
     }
 }
 
-/// Checks the pieces of a snapshot as [`Restore`] does, but keeps none of their keys. So its memory does not grow with the
+/// Checks the pieces of a snapshot as a restore does, but keeps none of their keys. So its memory does not grow with the
 /// store.
 #[derive(Debug)]
 pub struct SnapshotCheck(Restore);
