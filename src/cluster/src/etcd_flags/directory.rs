@@ -281,7 +281,8 @@ pub(crate) async fn remember_advertised(node: Handle, files: Vec<PathBuf>) -> ! 
         let Ok(mut advertised) = node.advertised().await else { continue };
         advertised.retain(|id, _| !node.configuration().removed().contains(id));
         for (file, saved) in files.iter().zip(&mut saved).filter(|(_, saved)| **saved != advertised) {
-            let (file, advertised) = (file.clone(), advertised.clone());
+            let file = file.clone();
+            let advertised = advertised.clone();
             match spawn_blocking(move || write_json(&file, &advertised).map(|()| advertised)).await {
                 Ok(Ok(written)) => *saved = written,
                 Ok(Err(error)) => tracing::debug!("cannot remember the names of the members: {error}"),
