@@ -81,8 +81,8 @@ pub struct ServerConfig {
     local: LocalSettings,
     source: CredentialSource,
     ports: Listeners<ListenAddress>,
-    /// The files in which the node remembers the names and URLs of the members.
-    advertised_files: Vec<PathBuf>,
+    /// The file in which the node remembers the names and URLs of the members.
+    advertised_file: Option<PathBuf>,
     call_memory: Option<u64>,
 }
 
@@ -157,7 +157,7 @@ pub fn node_config(config: &ClusterConfig, start: NodeStart) -> Result<ServerCon
         local: local_settings(config, start.id),
         source,
         ports: etcd.map_or_else(|| ports_of(own, &config.members), |etcd| etcd.ports.clone()),
-        advertised_files: etcd.map_or_default(|etcd| etcd.advertised_files.clone()),
+        advertised_file: etcd.map(|etcd| etcd.advertised_file.clone()),
         call_memory: config.call_memory_bytes,
     })
 }
@@ -276,7 +276,7 @@ impl NodeServer {
         let serving = api::serve(&node, clients, listeners, stop);
         let source = watch::Sender::new(config.source);
         let reloading = follow_files(node.handle.clone(), source.subscribe());
-        let remembering = remember_advertised(node.handle.clone(), config.advertised_files);
+        let remembering = remember_advertised(node.handle.clone(), config.advertised_file);
         let server = tokio::spawn(async {
             tokio::select! {
                 () = serving => {}

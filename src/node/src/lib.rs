@@ -96,7 +96,7 @@ pub use runtime::counters::{Timings, free_bytes};
 pub use runtime::quarantine::storage_fault;
 pub use runtime::{CLIENT_THREADS, worker_threads};
 pub use shell::{Node, StartError};
-pub use state_dir::{default_marker, default_state_dir, file_beside_markers};
+pub use state_dir::{default_marker, default_state_dir, markers_folder};
 pub use tasks::membership::MembershipRequestError;
 
 #[cfg(test)]

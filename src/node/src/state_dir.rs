@@ -8,9 +8,6 @@ use std::path::{Path, PathBuf};
 use consensusctl_core::NodeId;
 use nix::unistd::{AccessFlags, access};
 
-/// The folder in the state directory with the default rollback markers. No cluster can have this name.
-const MARKERS: &str = ".markers";
-
 /// Returns `$XDG_STATE_HOME/consensusctl`, else `~/.local/state/consensusctl`, or else why neither can be used.
 pub fn default_state_dir() -> Result<PathBuf, String> {
     match (absolute("XDG_STATE_HOME"), absolute("HOME")) {
@@ -30,18 +27,18 @@ fn absolute(variable: &str) -> Result<PathBuf, String> {
     }
 }
 
+/// The folder with the default rollback markers in the state directory `state`. No cluster can have its name.
+pub fn markers_folder(state: &Path) -> PathBuf {
+    state.join(".markers")
+}
+
 /// Returns the rollback marker for a node that is given none: a file in the state directory `state`.
 ///
 /// Returns `None` if there is no marker yet, and the state directory cannot be written, as in many containers.
 pub fn default_marker(state: &Path, cluster: u64, node: NodeId) -> Option<PathBuf> {
-    file_beside_markers(state, &format!("node-{node}-of-{cluster:016x}"))
-}
-
-/// Like [`default_marker`], for any file that has to outlast a node's data directory.
-pub fn file_beside_markers(state: &Path, name: &str) -> Option<PathBuf> {
-    let folder = state.join(MARKERS);
-    let file = folder.join(name);
+    let folder = markers_folder(state);
+    let marker = folder.join(format!("node-{node}-of-{cluster:016x}"));
     let is_writable = DirBuilder::new().recursive(true).mode(0o700).create(&folder).is_ok()
         && access(&folder, AccessFlags::W_OK).is_ok();
-    (is_writable || file.exists()).then_some(file)
+    (is_writable || marker.exists()).then_some(marker)
 }

@@ -16,8 +16,8 @@ pub struct EtcdSettings {
     pub(crate) ports: Listeners<ListenAddress>,
     /// The names and URLs of the members, as far as they are known at the start.
     pub(crate) advertised: BTreeMap<NodeId, Advertised>,
-    /// The files in which the node keeps `advertised` up to date.
-    pub(crate) advertised_files: Vec<PathBuf>,
+    /// The file in which the node keeps `advertised` up to date.
+    pub(crate) advertised_file: PathBuf,
     /// The id of the cluster that `--force-new-cluster` has replaced.
     pub(crate) replaced_cluster: Option<u64>,
 }

@@ -234,12 +234,12 @@ impl EtcdDir {
 
     /// The names and URLs of the members, as the node last knew them.
     pub(super) fn advertised(&self) -> BTreeMap<NodeId, Advertised> {
-        read_advertised(&self.advertised_file())
+        read_json(&self.advertised_file()).unwrap_or_default()
     }
 }
 
 /// Renames a file durably.
-fn rename(from: &Path, to: &Path) -> Result<()> {
+pub(super) fn rename(from: &Path, to: &Path) -> Result<()> {
     let sync_parent = |path: &Path| path.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all());
     let renamed = fs::rename(from, to).and_then(|()| sync_parent(to)).and_then(|()| sync_parent(from));
     renamed.map_err(|error| Error::at("cannot rename", from, &error))
@@ -264,30 +264,23 @@ pub fn has_objection(data_dir: &Path) -> bool {
     data_dir.with_file_name(OBJECTION).exists()
 }
 
-/// The names and URLs of the members in a `file` that [`remember_advertised`] has written.
-pub(super) fn read_advertised(file: &Path) -> BTreeMap<NodeId, Advertised> {
-    read_json(file).unwrap_or_default()
-}
-
-/// Keeps the names and URLs of the members in `files`, so that the node can still list a dead member after a restart, and
-/// find its cluster after it has lost its disk. Never returns.
-pub(crate) async fn remember_advertised(node: Handle, files: Vec<PathBuf>) -> ! {
-    if files.is_empty() {
-        std::future::pending::<!>().await;
-    }
-    let mut saved: Vec<_> = files.iter().map(|file| read_advertised(file)).collect();
+/// Keeps the names and URLs of the members in `file`, so that the node can still list a dead member after a restart. Does
+/// nothing without a file. Never returns.
+pub(crate) async fn remember_advertised(node: Handle, file: Option<PathBuf>) -> ! {
+    let Some(file) = file else { std::future::pending::<!>().await };
+    let mut saved: BTreeMap<NodeId, Advertised> = read_json(&file).unwrap_or_default();
     loop {
         tokio::time::sleep(REMEMBER_INTERVAL).await;
         let Ok(mut advertised) = node.advertised().await else { continue };
         advertised.retain(|id, _| !node.configuration().removed().contains(id));
-        for (file, saved) in files.iter().zip(&mut saved).filter(|(_, saved)| **saved != advertised) {
-            let file = file.clone();
-            let advertised = advertised.clone();
-            match spawn_blocking(move || write_json(&file, &advertised).map(|()| advertised)).await {
-                Ok(Ok(written)) => *saved = written,
-                Ok(Err(error)) => tracing::debug!("cannot remember the names of the members: {error}"),
-                Err(_) => {}
-            }
+        if advertised == saved {
+            continue;
+        }
+        let file = file.clone();
+        match spawn_blocking(move || write_json(&file, &advertised).map(|()| advertised)).await {
+            Ok(Ok(written)) => saved = written,
+            Ok(Err(error)) => tracing::debug!("cannot remember the names of the members: {error}"),
+            Err(_) => {}
         }
     }
 }

@@ -3,21 +3,22 @@
 //! "The first start" in `docs/reference/etcd-flags.md` lists the cases.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use consensusctl_core::{DataId, NodeId, Sha256};
 use consensusctl_engine::{Backup, Salvage};
 use consensusctl_kv::Store;
 use consensusctl_net::tls::Credentials;
-use consensusctl_node::{Objection, file_beside_markers, new_data_id, wall_time};
+use consensusctl_node::{Objection, new_data_id, wall_time};
 use consensusctl_server::etcd_snapshot::RestoredCluster;
 use consensusctl_server::registry;
 use consensusctl_telemetry::Advertised;
 use consensusctl_wal::{RealDisk, directory_owner};
 
 use super::EtcdFlags;
-use super::directory::{Contents, EtcdDir, Identity, read_advertised};
+use super::directory::{Contents, EtcdDir, Identity};
 use super::join::{check_no_original, join};
+use super::marker_link::MarkerLink;
 use super::urls::{NodeUrls, Url, member_address};
 use crate::backup::restore_from;
 use crate::config::{ClusterConfig, MemberConfig, new_cluster_id};
@@ -105,14 +106,6 @@ pub(super) fn cluster_of(identity: &Identity) -> ClusterConfig {
     }
 }
 
-/// The addresses of the members other than the founders that `files` name, although the node's log is gone.
-fn later_members(files: &[PathBuf], founder: &Identity) -> BTreeSet<String> {
-    let mut advertised: BTreeMap<_, _> = files.iter().flat_map(|file| read_advertised(file)).collect();
-    advertised.retain(|id, _| !founder.members.contains_key(id));
-    let first_urls = advertised.values().filter_map(|member| member.peer_urls.first());
-    first_urls.filter_map(|url| Url::parse(url).ok()?.address()).collect()
-}
-
 /// The error for a node that had founded a cluster before the member at `address` could object.
 fn refuse_second_cluster(dir: &EtcdDir, address: &str) -> Error {
     let path = dir.path.display();
@@ -161,18 +154,11 @@ impl EtcdFlags {
             }
             Contents::Empty => {
                 let founder = self.as_founder(urls)?;
-                let later_members =
-                    later_members(&self.advertised_files(dir, urls, state), &founder.identity);
-                if !later_members.is_empty() {
-                    let hint = format!(
-                        "this node was a member of that cluster: start the others; to give the cluster up, remove \
-                         {}/member, and pass a new --initial-cluster-token",
-                        dir.path.display()
-                    );
-                    return self
-                        .join(dir, later_members, urls, credentials)
-                        .await
-                        .map_err(|it| it.hint(hint));
+                let witnesses = state.map(|state| MarkerLink::new(self, dir, urls, state).witnesses());
+                let witnesses = witnesses.transpose()?.unwrap_or_default();
+                // A founder asks the other founders in any case, but would not wait for members that joined later.
+                if !witnesses.is_subset(&founder.identity.members.values().cloned().collect()) {
+                    return self.join(dir, witnesses, urls, credentials).await;
                 }
                 return Ok((founder.begin_empty(dir)?, Some(DataId::BOOTSTRAP)));
             }
@@ -212,24 +198,7 @@ impl EtcdFlags {
         Ok((identity, None))
     }
 
-    /// The files with the names and URLs of the members: one in `dir`, and one in the `state` directory, which outlasts a
-    /// lost disk. A start with another directory, peer URL, founders or token does not find the second.
-    pub(super) fn advertised_files(
-        &self,
-        dir: &EtcdDir,
-        urls: &NodeUrls,
-        state: Option<&StateDir>,
-    ) -> Vec<PathBuf> {
-        let path = std::path::absolute(&dir.path).unwrap_or_else(|_| dir.path.clone());
-        let flags = ["initial-cluster", "initial-cluster-token"].map(|name| self.text(name));
-        let start =
-            [&path.to_string_lossy(), &*member_address(&urls.for_peers), flags[0], flags[1]].join("\0");
-        let name = format!("members-{}.json", hex::encode(&Sha256::digest(start.as_bytes()).0[..8]));
-        let outside = state.and_then(|state| file_beside_markers(state.path(), &name));
-        outside.into_iter().chain([dir.advertised_file()]).collect()
-    }
-
-    /// Joins the cluster of the members in `--initial-cluster` and at the addresses `known`.
+    /// Joins the cluster of the members in `--initial-cluster`, and of those that are `known` to remember this node.
     async fn join(
         &self,
         dir: &EtcdDir,
@@ -237,8 +206,14 @@ impl EtcdFlags {
         urls: &NodeUrls,
         credentials: &Credentials,
     ) -> Result<(Identity, Option<DataId>)> {
+        let without_quorum = if known.is_empty() {
+            "if the cluster is new, start all members with an empty --data-dir and --initial-cluster-state new"
+        } else {
+            "if too few are left, restart one with --force-new-cluster; to give the cluster and its data up, stop them, \
+             and pass a new --initial-cluster-token"
+        };
         known.extend(self.initial_cluster()?.values().map(|urls| member_address(urls)));
-        let node = join(known, urls, credentials).await?;
+        let node = join(known, urls, credentials, without_quorum).await?;
         Ok((node.begin_empty(dir)?, Some(new_data_id())))
     }
 

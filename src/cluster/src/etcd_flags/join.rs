@@ -27,10 +27,12 @@ const DOUBLE_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Asks the members at the addresses `peers` for their cluster, and finds the member that has this node's peer URL.
+/// `without_quorum` advises the user if none answers.
 pub(super) async fn join(
     mut peers: BTreeSet<String>,
     urls: &NodeUrls,
     credentials: &Credentials,
+    without_quorum: &str,
 ) -> Result<NewNode> {
     let own = member_address(&urls.for_peers);
     peers.remove(&own);
@@ -43,7 +45,9 @@ pub(super) async fn join(
         return Err(Error::usage(format!("another node runs at this node's peer URL, {own}")));
     }
     tracing::info!("has no data, and asks {} which member it is", joined(&peers));
-    let ClusterMembers { cluster_id, members, .. } = ask_any(&peers, credentials).await?;
+    let ClusterMembers { cluster_id, members, .. } = ask_any(&peers, credentials)
+        .await
+        .map_err(|error| error.hint(format!("a quorum of the others must run; {without_quorum}")))?;
     let addresses: BTreeMap<_, _> = members.iter().map(|(id, (address, _))| (*id, address.clone())).collect();
     let Some(id) = find_member(&addresses, &own).await else {
         let known = joined(addresses.values());
@@ -104,9 +108,7 @@ async fn ask_any(peers: &BTreeSet<String>, credentials: &Credentials) -> Result<
             Err(problem) => problems.push(problem),
         }
     }
-    Err(Error::failed(format!("cannot join, because no peer lists the members: {}", problems.join("; ")))
-        .hint("a quorum of the others must run; if the cluster is new, start all members with an empty --data-dir and \
-               --initial-cluster-state new"))
+    Err(Error::failed(format!("cannot join, because no peer lists the members: {}", problems.join("; "))))
 }
 
 /// The member whose address is `own`. As in etcd, a name also matches the address to which it resolves.

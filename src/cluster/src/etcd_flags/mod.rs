@@ -6,13 +6,14 @@
 //! | `parse`, `file` | the flags, from the command line, the environment or a file |
 //! | `settings`, `urls`, `certificates` | what the flags say at every start |
 //! | `directory` | the files in `--data-dir` |
-//! | `first_start`, `join` | which member of which cluster the node is |
+//! | `first_start`, `join`, `marker_link` | which member of which cluster the node is |
 
 mod certificates;
 mod directory;
 mod file;
 mod first_start;
 mod join;
+mod marker_link;
 mod parse;
 mod settings;
 #[cfg(test)]
@@ -30,6 +31,7 @@ use directory::{EtcdDir, Identity};
 pub use directory::{has_objection, node_data_in};
 pub(crate) use directory::{remember_advertised, remember_objection};
 use first_start::cluster_of;
+use marker_link::MarkerLink;
 pub use parse::EtcdFlags;
 use urls::{NodeUrls, Url, listen_setting, member_address};
 
@@ -79,6 +81,14 @@ impl EtcdFlags {
             self.warnings.push(format!("the node keeps the certificates of its last start: {error}"));
         }
         let (identity, create) = self.identify(&dir, &urls, &tls.credentials()?, state).await?;
+        let marker = state.and_then(|state| default_marker(state.path(), identity.cluster_id, identity.id));
+        if let Some((state, marker)) = state.zip(marker.as_ref())
+            && let Err(error) = MarkerLink::new(self, &dir, &urls, state).point_at(marker)
+        {
+            // A node has to start on a full disk, too.
+            self.warnings
+                .push(format!("the node would not find its rollback marker after losing its data: {error}"));
+        }
 
         let mut config = configuration(settings, &identity, &urls, &own, &tls);
         self.write_config(&config, &tls, &dir)?;
@@ -95,14 +105,14 @@ impl EtcdFlags {
             mode,
             ports,
             advertised,
-            advertised_files: self.advertised_files(&dir, &urls, state),
+            advertised_file: dir.advertised_file(),
             replaced_cluster: identity.replaced_cluster,
         }));
         let start = NodeStart {
             id: identity.id,
             data_dir: dir.node(),
             create: create.map(|id| id.0),
-            marker: state.and_then(|state| default_marker(state.path(), identity.cluster_id, identity.id)),
+            marker,
             ..NodeStart::default()
         };
         Ok(EtcdNode { config, start, lock: dir.lock })

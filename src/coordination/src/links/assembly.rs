@@ -80,7 +80,6 @@ pub fn assemble<P: FullProtocol, M: StateMachine>(
     let me = config.id;
     let cluster_id = config.cluster_id;
     let dir = config.data_dir.clone();
-    let founders: BTreeSet<_> = config.configuration.ids().collect();
     let key = config.keys.secret().filter(|_| P::FAULT_MODEL == FaultModel::Byzantine).cloned();
     let shared_options = P::shared_options(&config.options);
     let log_loop = LogLoop::new(P::leader_timeout(&config.options));
@@ -98,7 +97,6 @@ pub fn assemble<P: FullProtocol, M: StateMachine>(
     let founding = Founding::decide(&Evidence {
         me,
         launch: host.launch,
-        listed: founders,
         members: replica.configuration(),
         run: &run,
         is_restored: restored.is_some(),

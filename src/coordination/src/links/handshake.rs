@@ -16,8 +16,8 @@
 //!    it.
 //! 5. **One initial state.** Bootstrap members must all have started empty, or all with the same backup.
 //! 6. **A node without proof.** An empty directory or an older copy may have forgotten promises, so the node opens no link
-//!    until it has the proof that [`Founding`] demands. For the sake of that proof, a node opens no link to a founder
-//!    before it has stored a marker of that founder. A peer that remembers a proven founder from before its proof belongs
+//!    until it has the proof that [`Founding`] demands. For the sake of that proof, a node opens no link to a peer
+//!    before it has stored a marker of that peer. A peer that remembers a proven founder from before its proof belongs
 //!    to another cluster with the same id, and is refused.
 //! 7. **Shared options.** The nodes must agree on the options that decide which messages are valid. A Byzantine replica
 //!    that names other values loses only its own links.
@@ -26,7 +26,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
-use consensusctl_core::{Lsn, NodeId, SecretKey, Time, probe};
+use consensusctl_core::{Configuration, Lsn, NodeId, SecretKey, Time, probe};
 use consensusctl_telemetry::WireVersions;
 use consensusctl_wal::{IncarnationStart, PeerMarkers, RollbackMarker, SignedMarker};
 
@@ -118,6 +118,8 @@ pub struct Handshake {
     /// A rollback marker records how far a node's durable log had got, so that an older copy of its data can be
     /// detected.
     stored: BTreeSet<NodeId>,
+    /// The address of each member.
+    members: BTreeMap<NodeId, String>,
 }
 
 #[derive(Debug)]
@@ -160,7 +162,26 @@ impl Handshake {
         let stored = of.keys().copied().collect();
         let founders = setup.founding.proven_founders();
         let markers = PeerMarkers { of, runs, founders, ..PeerMarkers::default() };
-        Self { setup, durable: Lsn::ZERO, markers, processes: BTreeMap::new(), witness: None, stored }
+        Self {
+            setup,
+            durable: Lsn::ZERO,
+            markers,
+            processes: BTreeMap::new(),
+            witness: None,
+            stored,
+            members: BTreeMap::new(),
+        }
+    }
+
+    /// Notes who the members are now.
+    pub fn follow(&mut self, configuration: &Configuration) {
+        self.members = configuration.members().map(|(id, member)| (id, member.address.clone())).collect();
+    }
+
+    /// The [witnesses](consensusctl_wal::OwnMarker::witnesses) for the node's own marker.
+    pub fn met_members(&self) -> BTreeMap<NodeId, String> {
+        let met = self.members.iter().filter(|(id, _)| self.markers.of.contains_key(id));
+        met.map(|(id, address)| (*id, address.clone())).collect()
     }
 
     /// Notes that the node's log is durable up to this record.
@@ -330,7 +351,7 @@ impl Handshake {
             self.markers.of.insert(peer, reached);
             self.processes
                 .insert(peer, PeerProcess { instance: message.instance, incarnation, name, heard: now });
-            if self.setup.founding.is_other_founder(peer) && !self.stored.contains(&peer) {
+            if self.setup.founding.relies_on_peers() && !self.stored.contains(&peer) {
                 return Err(HandshakeError::Waiting);
             }
         }

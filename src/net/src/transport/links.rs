@@ -106,6 +106,7 @@ impl<P: Wire> Links<P> {
     /// Peers whose address is not valid get no connection.
     pub fn follow(&mut self, configuration: &Configuration) -> Result<(), BadAddress> {
         self.shared.clients.set_key_changes(&configuration.keys);
+        self.shared.handshake.with(|it, _| it.follow(configuration));
         self.addresses.follow(configuration);
         self.sender.send_modify(|sender| sender.members = configuration.ids().count() as u32);
         self.update_dialers()

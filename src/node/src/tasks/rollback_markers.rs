@@ -122,9 +122,9 @@ impl OwnMarkerFile {
         self.path.as_ref().map_or(Ok(None), |path| OwnMarker::read(&RealDisk, path, &self.owner))
     }
 
-    /// What the file should hold now. The witnesses are all peers that the node has met.
+    /// What the file should hold now.
     fn current(&self, handshake: &Handshake) -> Option<OwnMarker> {
-        let witnesses = self.names_witnesses.then(|| handshake.remembered().of.keys().copied().collect());
+        let witnesses = self.names_witnesses.then(|| handshake.met_members());
         Some(OwnMarker { reached: handshake.marker()?, witnesses })
     }
 
@@ -156,8 +156,9 @@ pub(crate) fn run_markers(
     let write_own = || own_file.write(handshake.with(|it, _| own_file.current(it)));
     let current = |keeper: &MarkerKeeper| handshake.with(|it, _| keeper.current(it, &commits.lock()));
     let reason = loop {
-        own_file.fault.send_replace(write_own().err().as_ref().and_then(storage_fault));
+        // In this order, a peer whose link opens in this round is among the witnesses.
         let markers = current(&keeper);
+        own_file.fault.send_replace(write_own().err().as_ref().and_then(storage_fault));
         match keeper.save_round(markers) {
             Ok(saved) => handshake.with(|it, _| it.on_stored(saved)),
             Err(error) => return quarantine.begin(&error),

@@ -96,7 +96,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
             return Some(reached.into());
         }
         self.nodes[n].storage.marker = None;
-        let others = self.nodes.iter().map(|node| node.id).filter(|id| *id != self.nodes[n].id).collect();
+        let others = self.nodes.iter().map(|node| node.id).filter(|id| *id != self.nodes[n].id);
+        let others = others.map(|id| (id, String::new())).collect();
         self.handover.chance(500).then_some(OwnMarker { reached, witnesses: Some(others) })
     }
 

@@ -3,7 +3,7 @@
 //! An older copy is consistent in itself, so the directory alone does not show that later votes and records are
 //! missing. The node therefore also records how far its log is durable in a file outside the directory.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use consensusctl_core::{DataId, Lsn, NodeId};
@@ -55,8 +55,9 @@ impl RollbackMarker {
 pub struct OwnMarker {
     /// How far the node's log was durable.
     pub reached: RollbackMarker,
-    /// The peers that can together let the node go on with an older copy. `None` if nobody can.
-    pub witnesses: Option<BTreeSet<NodeId>>,
+    /// The members that the node has met, with their addresses. Together, they can let it go on with an older copy, or
+    /// without any data. `None` if nobody can.
+    pub witnesses: Option<BTreeMap<NodeId, String>>,
 }
 
 impl From<RollbackMarker> for OwnMarker {
@@ -68,14 +69,7 @@ impl From<RollbackMarker> for OwnMarker {
 impl OwnMarker {
     /// Reads the marker of `owner`; `None` if there is none yet.
     pub fn read(disk: &dyn Disk, path: &Path, owner: &Identity) -> Result<Option<Self>, WalError> {
-        Self::read_file(disk, path, owner).map_err(|error| match error {
-            // The checksum fits, so the file is as it was written.
-            WalError::Damaged { path, defect: Defect::NoOwner } => {
-                WalError::OlderFormat { path, found: FORMAT - 1, known: FORMAT }
-            }
-            WalError::Damaged { path, defect } => WalError::DamagedMarker { path, defect },
-            other => other,
-        })
+        Self::read_file(disk, path, owner).map_err(marker_error)
     }
 
     fn read_file(disk: &dyn Disk, path: &Path, owner: &Identity) -> Result<Option<Self>, WalError> {
@@ -87,9 +81,9 @@ impl OwnMarker {
         Self::parse(&file).map(Some)
     }
 
-    /// Reads a marker that need not name its owner, as in an older format.
+    /// Reads a marker of any owner, or of none, as in an older format.
     pub fn read_any(disk: &dyn Disk, path: &Path) -> Result<Option<Self>, WalError> {
-        ChecksummedFile::read(disk, path)?.as_ref().map(Self::parse).transpose()
+        ChecksummedFile::read(disk, path).map_err(marker_error)?.as_ref().map(Self::parse).transpose()
     }
 
     fn parse(file: &ChecksummedFile<'_>) -> Result<Self, WalError> {
@@ -98,8 +92,13 @@ impl OwnMarker {
             incarnation: file.get("incarnation")?,
             last_lsn: Lsn(file.get("record")?),
         };
-        let ids = |line: &str| line.split_whitespace().map(|id| id.parse().ok().map(NodeId)).collect();
-        Ok(Self { reached, witnesses: file.all("witnesses").next().and_then(ids) })
+        let witness = |word: &str| {
+            let (id, address) = word.split_once('@')?;
+            Some((NodeId(id.parse().ok()?), address.to_owned()))
+        };
+        let witnesses = file.all("witnesses").next();
+        let witnesses = witnesses.and_then(|line| line.split_whitespace().map(witness).collect());
+        Ok(Self { reached, witnesses })
     }
 
     /// Durably replaces the marker at `path`.
@@ -110,10 +109,22 @@ impl OwnMarker {
             ("record", self.reached.last_lsn.to_string()),
         ];
         if let Some(witnesses) = &self.witnesses {
-            let ids: Vec<_> = witnesses.iter().map(NodeId::to_string).collect();
-            lines.push(("witnesses", ids.join(" ")));
+            let words: Vec<_> = witnesses.iter().map(|(id, address)| format!("{id}@{address}")).collect();
+            lines.push(("witnesses", words.join(" ")));
         }
         replace_checksummed(disk, path, owner, &lines)
+    }
+}
+
+/// Words an error about a file as one about a marker.
+fn marker_error(error: WalError) -> WalError {
+    match error {
+        // The checksum fits, so the file is as it was written.
+        WalError::Damaged { path, defect: Defect::NoOwner } => {
+            WalError::OlderFormat { path, found: FORMAT - 1, known: FORMAT }
+        }
+        WalError::Damaged { path, defect } => WalError::DamagedMarker { path, defect },
+        other => other,
     }
 }
 

@@ -251,7 +251,8 @@ fn an_older_copy_of_a_directory_is_noticed_and_gets_a_new_id() {
 
     let path = Path::new("/marker");
     assert_eq!(OwnMarker::read(&disk, path, &identity()), Ok(None));
-    for witnesses in [None, Some([].into()), Some([NodeId(2), NodeId(10)].into())] {
+    let two = [(NodeId(2), "b:2380".to_owned()), (NodeId(10), "[::1]:2380".to_owned())];
+    for witnesses in [None, Some([].into()), Some(two.into())] {
         let own = OwnMarker { reached: newer, witnesses };
         own.write(&disk, path, &identity()).unwrap();
         assert_eq!(OwnMarker::read(&disk, path, &identity()), Ok(Some(own)));

@@ -185,10 +185,6 @@ impl Site {
             eventually("every node has the write", || (self.read(id) == Answer::Written).then_some(()));
         }
         if self.way == Way::Grown(Program::Ours) {
-            let members = self.data(1).join("member/consensusctl/members.json");
-            let last = self.peer_url(self.size());
-            // It writes this file after the one in its state directory.
-            eventually("it knows all", || fs::read_to_string(&members).ok()?.find(&last));
             for id in 1..=self.size() {
                 let ready = || crate::support::http(&self.lab.address(id), "GET /readyz", &[], "").0 == 200;
                 eventually("it votes", || ready().then_some(()));

@@ -19,6 +19,7 @@
 //! again as a member that has lost its data.
 //!
 //! Left out: if all founders lose their disks while all later members are unreachable, nobody is left to object in time.
+//! Only a launcher that finds a founder's marker can then turn to its witnesses.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -48,8 +49,6 @@ pub enum Launch {
 pub(super) struct Evidence<'a> {
     pub(super) me: NodeId,
     pub(super) launch: Launch,
-    /// The founders according to the node's settings.
-    pub(super) listed: BTreeSet<NodeId>,
     /// The members of the recovered replica.
     pub(super) members: &'a Configuration,
     pub(super) run: &'a IncarnationStart,
@@ -71,7 +70,7 @@ impl Evidence<'_> {
             return Stage::Proven;
         }
         let is_member = |id: &NodeId| !self.members.removed().contains(id);
-        Stage::OlderCopy { awaited: witnesses.iter().copied().filter(is_member).collect() }
+        Stage::OlderCopy { awaited: witnesses.keys().copied().filter(is_member).collect() }
     }
 }
 
@@ -102,8 +101,8 @@ pub struct Objection {
 pub struct Founding {
     /// Empty if the node is no founder, or is one that has lost its data.
     founders: BTreeSet<NodeId>,
-    /// Empty under a supervisor.
-    other_founders: BTreeSet<NodeId>,
+    /// Whether the node's proofs rest on the word of its peers, which a supervisor replaces.
+    relies_on_peers: bool,
     /// Whether other voters are needed for any decision of the node.
     has_other_voters: bool,
     /// Whether the node has chosen the id of its cluster itself, and began empty.
@@ -129,18 +128,10 @@ impl Founding {
     pub(super) fn decide(evidence: &Evidence<'_>) -> Result<Self, FoundersChanged> {
         let Evidence { me, launch, members, run, is_restored, markers, .. } = *evidence;
         let has_other_voters = members.ids().any(|id| id != me && members.is_voter(id));
-        let others = |founders: &BTreeSet<NodeId>| match launch {
-            Launch::Supervised => BTreeSet::new(),
-            Launch::Configured | Launch::EtcdFlags => founders - &BTreeSet::from([me]),
-        };
+        let relies_on_peers = launch != Launch::Supervised;
         if run.found.data_id != DataId::BOOTSTRAP {
             let stage = evidence.stage_with_data();
-            return Ok(Self {
-                other_founders: others(&evidence.listed),
-                has_other_voters,
-                stage,
-                ..Self::default()
-            });
+            return Ok(Self { relies_on_peers, has_other_voters, stage, ..Self::default() });
         }
         // The members come from the settings until the log or a snapshot names them.
         let current: BTreeSet<NodeId> = members.ids().collect();
@@ -155,14 +146,13 @@ impl Founding {
         let has_own_data = is_restored || run.found.last_lsn > Lsn::ZERO;
         let has_run = saved.is_some() || !markers.of.is_empty() || (is_alone && has_own_data);
         let founders = saved.unwrap_or(current);
-        let other_founders = others(&founders);
-        let stage = if has_run || launch == Launch::Supervised {
+        let stage = if has_run || !relies_on_peers {
             evidence.stage_with_data()
         } else {
-            Stage::Asking { awaited: other_founders.clone(), until: None }
+            Stage::Asking { awaited: &founders - &BTreeSet::from([me]), until: None }
         };
         let has_own_id = launch == Launch::EtcdFlags && is_alone && !is_restored;
-        Ok(Self { founders, other_founders, has_other_voters, has_own_id, stage, objection: None })
+        Ok(Self { founders, relies_on_peers, has_other_voters, has_own_id, stage, objection: None })
     }
 
     /// Whether the node still lacks the proof that its cluster is new.
@@ -220,14 +210,15 @@ impl Founding {
         if self.is_asking() { BTreeSet::new() } else { self.founders.clone() }
     }
 
-    /// Whether `peer` is a founder that would ask this node after losing its disk.
-    pub(super) fn is_other_founder(&self, peer: NodeId) -> bool {
-        self.other_founders.contains(&peer)
+    /// Whether the node must store a peer's marker before their first link: after a lost disk, either may need the other's
+    /// word.
+    pub(super) fn relies_on_peers(&self) -> bool {
+        self.relies_on_peers
     }
 
     /// Whether other founders have confirmed that this node is new.
     pub(super) fn has_consent(&self) -> bool {
-        !self.founders.is_empty() && !self.other_founders.is_empty() && !self.is_asking()
+        self.founders.len() > 1 && self.relies_on_peers && !self.is_asking()
     }
 
     /// Lets the period for objections begin and end. It begins with the last answer, so that all founders finish together.

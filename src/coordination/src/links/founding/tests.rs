@@ -10,8 +10,8 @@ impl Founding {
     /// Node 1 as an empty founder that must ask the `other_founders`.
     pub(crate) fn asking(other_founders: BTreeSet<NodeId>) -> Self {
         let founders = &other_founders | &BTreeSet::from([NodeId(1)]);
-        let stage = Stage::Asking { awaited: other_founders.clone(), until: None };
-        Self { founders, other_founders, has_other_voters: true, stage, ..Self::default() }
+        let stage = Stage::Asking { awaited: other_founders, until: None };
+        Self { founders, relies_on_peers: true, has_other_voters: true, stage, ..Self::default() }
     }
 }
 
@@ -30,7 +30,6 @@ fn decide(
     Founding::decide(&Evidence {
         me: NodeId(1),
         launch,
-        listed: ids(count),
         members: &Configuration::without_addresses(ids(count)),
         run: &IncarnationStart { incarnation: 1, found },
         is_restored: false,
@@ -153,12 +152,14 @@ fn start(me: NodeId, fate: Fate, met: &BTreeSet<NodeId>, members: &Configuration
     let founding = Founding::decide(&Evidence {
         me,
         launch: Launch::EtcdFlags,
-        listed: members.ids().collect(),
         members,
         run: &run,
         is_restored: false,
         markers: &markers,
-        own_marker: Some(&OwnMarker { reached, witnesses: Some(others) }),
+        own_marker: Some(&OwnMarker {
+            reached,
+            witnesses: Some(others.iter().map(|id| (*id, String::new())).collect()),
+        }),
     });
     let setup = HandshakeSetup { run, founding: founding.unwrap(), ..HandshakeSetup::default() };
     Handshake::new(setup, markers)
