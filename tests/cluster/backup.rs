@@ -206,6 +206,7 @@ fn a_backup_is_verified_with_only_the_bootstrap_members() {
     fs::copy(&bootstrap, path("new.toml")).unwrap();
     lab.run(&["cluster", "new", "--replace-id", &path("new.toml")]).ok();
     let key = lab.operator().with_file_name("node-1.key").display().to_string();
+    let certificate = lab.operator().with_file_name("node-1.pem").display().to_string();
     let expected = |error: &str| format!("error: {error}; nothing was restored\nhint: …--unverified");
     let is_refused_on_host = |file: &str, error: &str| {
         let on_host =
@@ -213,7 +214,20 @@ fn a_backup_is_verified_with_only_the_bootstrap_members() {
         lab.run(&[&["backup", "restore", &path(file)], &on_host[..]].concat()).fails(1, &expected(error));
     };
     let is_refused = |local_error: &str, host_error: &str| {
-        lab.run(&["backup", "restore", &path("forged"), "--name", "new"]).fails(1, &expected(local_error));
+        let forged = path("forged");
+        let on_host =
+            ["--config", &path("new.toml"), "--id", "1", "--key", &key, "--certificate", &certificate];
+        let ways = [
+            vec!["backup", "restore", &forged, "--name", "new"],
+            vec!["import", "--from-etcd", &forged, "--name", "new"],
+            [&["node", "--restore", &forged], &on_host[..]].concat(),
+            [&["node", "init", "--restore", &forged], &on_host[..]].concat(),
+        ];
+        for way in ways {
+            lab.run(&way).fails(1, &expected(local_error));
+        }
+        let etcd = lab.run(&["etcd", "--restore", &forged, "--data-dir", &path("etcd")]);
+        etcd.fails(1, &format!("…error: {local_error}; nothing was restored\nhint: …"));
         is_refused_on_host("forged", host_error);
     };
     // A forger gains nothing by passing the file off as one of those that are never signed.

@@ -15,11 +15,11 @@ use consensusctl_server::registry;
 use consensusctl_telemetry::Advertised;
 use consensusctl_wal::{RealDisk, directory_owner};
 
-use super::EtcdFlags;
 use super::directory::{Contents, EtcdDir, Identity};
 use super::join::{check_no_original, join};
 use super::marker_link::MarkerLink;
 use super::urls::{NodeUrls, Url, member_address};
+use super::{CheckBackup, EtcdFlags};
 use crate::backup::restore_from;
 use crate::config::{ClusterConfig, MemberConfig, new_cluster_id};
 use crate::{
@@ -128,6 +128,7 @@ impl EtcdFlags {
         urls: &NodeUrls,
         credentials: &Credentials,
         state: Option<&StateDir>,
+        check_backup: CheckBackup<'_>,
     ) -> Result<(Identity, Option<DataId>)> {
         let is_joining = match self.text("initial-cluster-state") {
             "new" => false,
@@ -142,7 +143,9 @@ impl EtcdFlags {
             Contents::Empty | Contents::PartlyRestored if is_joining && is_restoring => {
                 return Err(self.invalid("initial-cluster-state", "--restore is for a new cluster"));
             }
-            Contents::Empty | Contents::PartlyRestored if is_restoring => self.restore(dir, urls, state)?,
+            Contents::Empty | Contents::PartlyRestored if is_restoring => {
+                self.restore(dir, urls, state, check_backup)?
+            }
             Contents::Empty | Contents::PartlyRestored if is_joining => {
                 return self.join(dir, BTreeSet::new(), urls, credentials).await;
             }
@@ -234,13 +237,20 @@ impl EtcdFlags {
     }
 
     /// Founds a cluster with the data in `--restore`.
-    fn restore(&mut self, dir: &EtcdDir, urls: &NodeUrls, state: Option<&StateDir>) -> Result<Identity> {
+    fn restore(
+        &mut self,
+        dir: &EtcdDir,
+        urls: &NodeUrls,
+        state: Option<&StateDir>,
+        check_backup: CheckBackup<'_>,
+    ) -> Result<Identity> {
         let node = self.as_founder(urls)?;
         let file = Path::new(self.text("restore"));
         if file.exists() {
             dir.note_restore()?;
         }
         let backup = read_backup(file, |input| input)?;
+        check_backup(&backup)?;
         let bump_revision = self.value::<u64>("bump-revision")?.map(|it| it.min(MAX_BUMP) as i64);
         if bump_revision.is_none() && node.identity.members.len() > 1 {
             // The members have no common time from which to derive it.

@@ -24,6 +24,8 @@ use std::fs::File;
 use std::path::Path;
 
 use certificates::{Tls, issue_certificates};
+use consensusctl_engine::Backup;
+use consensusctl_kv::Store;
 use consensusctl_node::default_marker;
 use consensusctl_server::{EtcdMode, PortKind};
 use consensusctl_telemetry::Advertised;
@@ -38,6 +40,8 @@ use urls::{NodeUrls, Url, listen_setting, member_address};
 use crate::config::{ClusterConfig, Draft, Endpoints, EtcdSettings, MIN_QUOTA_BYTES, is_valid_name};
 use crate::os::files::replace;
 use crate::{Error, NodeStart, Result, StateDir};
+
+type CheckBackup<'a> = &'a dyn Fn(&Backup<Store>) -> Result<()>;
 
 /// A node that is ready to start.
 #[derive(Debug)]
@@ -61,8 +65,12 @@ pub fn is_from_etcd_flags(file: &Path) -> bool {
 impl EtcdFlags {
     /// Prepares a node to start from etcd's flags. A node without data founds a cluster, or asks its peers in order to join.
     ///
-    /// `state` is this program's state directory, if it has one.
-    pub async fn prepare(&mut self, state: Option<&StateDir>) -> Result<EtcdNode> {
+    /// `state` is this program's state directory, if it has one. `check_backup` can refuse the file in `--restore`.
+    pub async fn prepare(
+        &mut self,
+        state: Option<&StateDir>,
+        check_backup: CheckBackup<'_>,
+    ) -> Result<EtcdNode> {
         let settings = self.settings()?;
         let urls = self.node_urls()?;
         let own = self.advertised(&urls)?;
@@ -80,7 +88,7 @@ impl EtcdFlags {
             }
             self.warnings.push(format!("the node keeps the certificates of its last start: {error}"));
         }
-        let (identity, create) = self.identify(&dir, &urls, &tls.credentials()?, state).await?;
+        let (identity, create) = self.identify(&dir, &urls, &tls.credentials()?, state, check_backup).await?;
         let marker = state.and_then(|state| default_marker(state.path(), identity.cluster_id, identity.id));
         if let Some((state, marker)) = state.zip(marker.as_ref())
             && let Err(error) = MarkerLink::new(self, &dir, &urls, state).point_at(marker)

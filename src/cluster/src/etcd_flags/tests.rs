@@ -18,7 +18,7 @@ fn prepare(dir: &tempfile::TempDir, line: &str) -> Result<(EtcdNode, Vec<String>
     let variables = variables.iter().filter_map(|it| it.split_once('=')).map(|(a, b)| (a.into(), b.into()));
     let mut flags = EtcdFlags::parse(&args, variables)?;
     let state = StateDir::new(Some(dir.path().into()))?;
-    let node = tokio::runtime::Runtime::new().unwrap().block_on(flags.prepare(Some(&state)))?;
+    let node = tokio::runtime::Runtime::new().unwrap().block_on(flags.prepare(Some(&state), &|_| Ok(())))?;
     Ok((node, flags.warnings))
 }
 

@@ -193,6 +193,13 @@ fn no_first_start_yields_two_histories() {
 }
 
 #[test]
+fn a_founders_marker_names_its_later_members_in_time() {
+    if is_installed("etcdctl", "etcd-client") {
+        Shell::new().follow(include_str!("witnesses.txt"));
+    }
+}
+
+#[test]
 fn editing_the_members_begins_no_second_history() {
     Shell::new().follow(include_str!("edited.txt"));
 }

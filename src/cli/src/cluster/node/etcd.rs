@@ -9,6 +9,7 @@ use consensusctl_cluster::{EtcdFlags, EtcdNode, has_objection};
 use consensusctl_server::ETCD_VERSION;
 
 use super::serve;
+use crate::cluster::provenance::check_for_etcd;
 use crate::shell::logging;
 use crate::shell::signals::Signals;
 use crate::{CliContext, CliResult, Exit};
@@ -60,7 +61,7 @@ pub(crate) async fn run(context: &mut CliContext<'_>, args: &EtcdArgs) -> CliRes
     }
     let log = logging::start(context.log.as_deref(), &flags.log()?)?;
     loop {
-        let prepared = flags.prepare(context.state().ok()).await;
+        let prepared = flags.prepare(context.state().ok(), &|backup| check_for_etcd(context, backup)).await;
         for warning in flags.warnings.drain(..) {
             tracing::warn!("{warning}");
         }
