@@ -213,7 +213,7 @@ impl EtcdFlags {
             "if the cluster is new, start all members with an empty --data-dir and --initial-cluster-state new"
         } else {
             "if too few are left, restart one with --force-new-cluster; to give the cluster and its data up, stop them, \
-             and pass a new --initial-cluster-token"
+             empty --data-dir, and pass a new --initial-cluster-token"
         };
         known.extend(self.initial_cluster()?.values().map(|urls| member_address(urls)));
         let node = join(known, urls, credentials, without_quorum).await?;

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::io::ErrorKind::{NotADirectory, NotFound, PermissionDenied};
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
@@ -36,7 +37,14 @@ impl MarkerLink {
 
     /// The addresses of the members that the last node has met.
     pub(super) fn witnesses(&self) -> Result<BTreeSet<String>> {
-        let Ok(name) = fs::read_link(&self.0) else { return Ok(BTreeSet::new()) };
+        let name = match fs::read_link(&self.0) {
+            Ok(name) => name,
+            // A node also runs without a state directory that it can use.
+            Err(error) if matches!(error.kind(), NotFound | NotADirectory | PermissionDenied) => {
+                return Ok(BTreeSet::new());
+            }
+            Err(error) => return Err(Error::at("cannot read", &self.0, &error)),
+        };
         match OwnMarker::read_any(&RealDisk, &self.0.with_file_name(name)) {
             Ok(marker) => Ok(marker.and_then(|it| it.witnesses).unwrap_or_default().into_values().collect()),
             Err(WalError::DamagedMarker { path, defect }) => Err(Error::usage(format!(
@@ -44,8 +52,8 @@ impl MarkerLink {
                 path.display()
             ))
             .hint(
-                "list the other members in --initial-cluster, and pass --initial-cluster-state existing; to found a new \
-                 cluster instead, remove the marker",
+                "remove the marker; the node then founds a new cluster, unless you list the other members in \
+                 --initial-cluster, and pass --initial-cluster-state existing",
             )),
             Err(error) => Err(error.into()),
         }

@@ -104,6 +104,7 @@ pub fn assemble<P: FullProtocol, M: StateMachine>(
         own_marker: found.own.as_ref(),
     })?;
     found.of_peers.founders = founding.proven_founders();
+    let earlier_witnesses = found.own.and_then(|own| own.witnesses).filter(|_| !is_bootstrap_member);
     let setup = HandshakeSetup {
         cluster_id,
         key,
@@ -115,6 +116,7 @@ pub fn assemble<P: FullProtocol, M: StateMachine>(
         address: host.address,
         shared_options: shared_options.into_iter().map(|(name, value)| (name.to_owned(), value)).collect(),
         founding,
+        earlier_witnesses: earlier_witnesses.unwrap_or_default(),
     };
     let handshake = Handshake::new(setup, found.of_peers.clone());
     let commits = Commits::resume(&found.of_peers, replica.commit_history());

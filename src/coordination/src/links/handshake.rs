@@ -102,6 +102,8 @@ pub struct HandshakeSetup {
     /// The protocol options that must be equal on all nodes. See
     /// [`OptionRules::shared_options`](consensusctl_core::OptionRules::shared_options).
     pub shared_options: BTreeMap<String, u64>,
+    /// The witnesses in the marker of a node that has joined its cluster. It may have to catch up before it knows them again.
+    pub earlier_witnesses: BTreeMap<NodeId, String>,
 }
 
 /// Creates a node's handshake messages, and verifies those of its peers.
@@ -134,7 +136,8 @@ struct PeerProcess {
 /// Why a handshake has not opened a link.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HandshakeError {
-    /// A node has yet to hear from all peers whose word it needs: see [`Founding`]. The network is not to blame.
+    /// A node has yet to hear from all peers whose word it needs, or to store the marker of a new peer: see [`Founding`].
+    /// The network is not to blame.
     Waiting,
     /// This node refuses the link. The text explains the refusal to an operator.
     Refused(String),
@@ -176,12 +179,13 @@ impl Handshake {
     /// Notes who the members are now.
     pub fn follow(&mut self, configuration: &Configuration) {
         self.members = configuration.members().map(|(id, member)| (id, member.address.clone())).collect();
+        self.setup.earlier_witnesses.retain(|id, _| !configuration.removed().contains(id));
     }
 
     /// The [witnesses](consensusctl_wal::OwnMarker::witnesses) for the node's own marker.
-    pub fn met_members(&self) -> BTreeMap<NodeId, String> {
+    pub fn witnesses(&self) -> BTreeMap<NodeId, String> {
         let met = self.members.iter().filter(|(id, _)| self.markers.of.contains_key(id));
-        met.map(|(id, address)| (*id, address.clone())).collect()
+        self.setup.earlier_witnesses.iter().chain(met).map(|(id, address)| (*id, address.clone())).collect()
     }
 
     /// Notes that the node's log is durable up to this record.

@@ -124,7 +124,7 @@ impl OwnMarkerFile {
 
     /// What the file should hold now.
     fn current(&self, handshake: &Handshake) -> Option<OwnMarker> {
-        let witnesses = self.names_witnesses.then(|| handshake.met_members());
+        let witnesses = self.names_witnesses.then(|| handshake.witnesses());
         Some(OwnMarker { reached: handshake.marker()?, witnesses })
     }
 
@@ -156,7 +156,7 @@ pub(crate) fn run_markers(
     let write_own = || own_file.write(handshake.with(|it, _| own_file.current(it)));
     let current = |keeper: &MarkerKeeper| handshake.with(|it, _| keeper.current(it, &commits.lock()));
     let reason = loop {
-        // In this order, a peer whose link opens in this round is among the witnesses.
+        // In this order, a peer whose link opens in this round is among the witnesses, if the file can be written.
         let markers = current(&keeper);
         own_file.fault.send_replace(write_own().err().as_ref().and_then(storage_fault));
         match keeper.save_round(markers) {

@@ -69,8 +69,7 @@ impl Evidence<'_> {
         if self.run.is_first() || !self.markers.runs.misses(self.run, reached) {
             return Stage::Proven;
         }
-        let is_member = |id: &NodeId| !self.members.removed().contains(id);
-        Stage::OlderCopy { awaited: witnesses.keys().copied().filter(is_member).collect() }
+        Stage::OlderCopy { awaited: witnesses.keys().copied().collect() }
     }
 }
 

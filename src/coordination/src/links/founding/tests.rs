@@ -201,10 +201,17 @@ fn older_copies_go_on_only_if_all_members_have_gone_back() {
 }
 
 #[test]
-fn an_older_copy_does_not_wait_for_a_member_that_was_removed_before() {
-    let all = Configuration::without_addresses(ids(3));
+fn a_witness_is_a_member_that_the_node_has_met_with_any_of_its_directories() {
+    let all = Configuration::without_addresses(ids(4));
     let rest = ids(2).into_iter().map(|id| (id, MemberSpec::new(String::new(), true))).collect();
-    let members = all.after(&MembershipChange::new(Index::ZERO, rest), Index(1));
-    let node = start(NodeId(1), Fate::WentBack, &ids(3), &members);
-    assert!(node.founding().wait_reason().unwrap().ends_with("missing: 2"));
+    let two = all.after(&MembershipChange::new(Index::ZERO, rest), Index(1));
+    let earlier_witnesses = [2, 3].map(|id| (NodeId(id), String::new())).into();
+    let rejoined =
+        Handshake::new(HandshakeSetup { earlier_witnesses, ..Default::default() }, Default::default());
+    for mut node in [start(NodeId(1), Fate::KeptItsData, &ids(3), &all), rejoined] {
+        for (members, expected) in [(&all, &[2, 3][..]), (&two, &[2])] {
+            node.follow(members);
+            assert_eq!(node.witnesses().keys().map(|id| id.0).collect::<Vec<_>>(), expected);
+        }
+    }
 }
