@@ -48,7 +48,7 @@ const MAX_PINNED: usize = 4;
 
 /// The state that the cluster replicates; see [the crate](crate).
 ///
-/// A clone shares all its data with the original and takes a few microseconds. After that, a write to either of them
+/// A clone shares all its data with the original, and is cheap. After that, a write to either of them
 /// copies only the small part that it changes.
 #[derive(Clone, Debug, Default)]
 pub struct Store {

@@ -206,7 +206,8 @@ pub(crate) fn digest_from_buckets(buckets: &[Digest]) -> Digest {
 /// The Merkle tree that holds the version histories of all keys.
 #[derive(Clone, Debug)]
 pub(crate) struct Tree {
-    groups: Children<Arc<Group>>,
+    /// Shared as a whole, because most kinds of reads begin with a clone of the store.
+    groups: Arc<Children<Arc<Group>>>,
     /// The size of all histories. Not part of the digest, because the size follows from the histories.
     size: Size,
     /// The numbers of the buckets that may have deleted keys whose tombstones are not written yet.
@@ -215,7 +216,7 @@ pub(crate) struct Tree {
 
 impl Tree {
     pub(crate) fn new() -> Self {
-        Self { groups: Children::default(), size: Size::default(), unsettled: Vec::new() }
+        Self { groups: Arc::default(), size: Size::default(), unsettled: Vec::new() }
     }
 
     /// Returns the total size of the version histories of all keys in the tree.
@@ -248,7 +249,8 @@ impl Tree {
 
     /// Returns the bucket with this number for writing, and invalidates the cached digest of its group.
     fn place_mut(&mut self, number: usize) -> &mut LazyBucket {
-        let group = Arc::make_mut(self.groups.get_or_insert_with(number / FANOUT, Arc::default));
+        let groups = Arc::make_mut(&mut self.groups);
+        let group = Arc::make_mut(groups.get_or_insert_with(number / FANOUT, Arc::default));
         group.digest.take();
         group.places.get_or_insert_with(number % FANOUT, LazyBucket::new)
     }

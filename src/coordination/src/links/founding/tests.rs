@@ -207,7 +207,7 @@ fn a_witness_is_a_member_that_the_node_has_met_with_any_of_its_directories() {
     let two = all.after(&MembershipChange::new(Index::ZERO, rest), Index(1));
     let earlier_witnesses = [2, 3].map(|id| (NodeId(id), String::new())).into();
     let rejoined =
-        Handshake::new(HandshakeSetup { earlier_witnesses, ..Default::default() }, Default::default());
+        Handshake::new(HandshakeSetup { earlier_witnesses, ..Default::default() }, PeerMarkers::default());
     for mut node in [start(NodeId(1), Fate::KeptItsData, &ids(3), &all), rejoined] {
         for (members, expected) in [(&all, &[2, 3][..]), (&two, &[2])] {
             node.follow(members);
