@@ -9,15 +9,16 @@ use consensusctl_client::proto::pb::etcdserverpb::lease_server::Lease;
 use consensusctl_kv::{
     self as kv, Command, KvError, LeaseInfo, LeaseOp, LeaseResponse, LeaseResult, Op, Renewal,
 };
-use futures_util::future::join_all;
-use futures_util::stream::BoxStream;
+use futures_util::future::{OptionFuture, join_all};
+use futures_util::stream::{BoxStream, unfold};
 use tokio::sync::{mpsc, oneshot};
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::stream_task::run_apart;
 use super::unary::{UnaryCall, serve};
-use crate::admission::stream_limit::StreamHolder;
+use crate::admission::connection_slots::HeldMemory;
+use crate::admission::stream_limit::{Share, StreamHolder};
 use crate::admission::work::Lane;
 use crate::api::errors::{mismatch, stopped, store_error_of};
 use crate::node::renewals::MAX_RENEWALS;
@@ -209,19 +210,18 @@ impl Lease for LeaseService {
         let caller = Arc::new(self.service.caller_of(&request));
         let holder = StreamHolder::new(self.service.flow(&caller).await?);
         let permit = self.service.admission.streams.keep_alives.take(&holder)?;
-        let service = Arc::clone(&self.service);
-        let (responses, stream) = mpsc::channel(1);
-        let keep_alives = self.keep_alives.clone();
-        tokio::spawn(async move {
-            if let Err(status) =
-                serve_stream(request.into_inner(), &service, caller, &keep_alives, &responses).await
-            {
-                // The client may be gone.
-                let _ = responses.send(Err(status)).await;
-            }
-            drop(permit);
+        let stream = Box::new(KeepAliveStream {
+            requests: Some(request.into_inner()),
+            leases: self.clone(),
+            waiting: VecDeque::new(),
+            held: caller.hold(0),
+            caller,
+            _permit: permit,
         });
-        Ok(Response::new(holder.serve(ReceiverStream::new(stream))))
+        // The connection's own task runs the stream, which saves two hand-offs for each keep-alive.
+        let responses =
+            unfold(stream, |mut stream| async { Some((stream.next().await.transpose()?, stream)) });
+        Ok(Response::new(holder.serve(responses)))
     }
 
     async fn lease_time_to_live(
@@ -248,51 +248,54 @@ impl Lease for LeaseService {
     }
 }
 
-/// Responds to the keep-alives of a stream, in their order, until the client is gone.
-async fn serve_stream(
-    mut requests: Streaming<pb::LeaseKeepAliveRequest>,
-    service: &SharedService,
+/// A client's stream of keep-alives.
+struct KeepAliveStream {
+    /// `None` once the client has ended its requests.
+    requests: Option<Streaming<pb::LeaseKeepAliveRequest>>,
+    leases: LeaseService,
     caller: Arc<Caller>,
-    keep_alives: &mpsc::Sender<KeepAlive>,
-    responses: &mpsc::Sender<KeptAlive>,
-) -> Result<(), Status> {
-    let mut held = caller.hold(0);
-    let mut waiting = VecDeque::new();
-    let mut ended = false;
-    while !ended || !waiting.is_empty() {
-        if let Some(held) = &mut held {
-            held.set(waiting.len() * WAITING_BYTES);
-        }
-        tokio::select! {
-            request = requests.message(), if !ended && waiting.len() < MAX_WAITING => match request? {
-                Some(request) => {
-                    // If this takes time, the stream waits for it, and not everyone's next command.
-                    service.identify(&caller).await?;
-                    let (reply, response) = oneshot::channel();
-                    let request = KeepAlive { id: request.id, caller: Arc::clone(&caller), reply };
-                    keep_alives.send(request).await.map_err(|_| stopped())?;
-                    waiting.push_back(response);
-                }
-                None => ended = true,
-            },
-            response = next_response(&mut waiting) => {
-                if responses.send(Ok(response?)).await.is_err() {
-                    return Ok(());
-                }
-            }
-            () = responses.closed() => return Ok(()),
-        }
-    }
-    Ok(())
+    waiting: VecDeque<oneshot::Receiver<KeptAlive>>,
+    held: Option<HeldMemory>,
+    _permit: Share,
 }
 
-/// Waits for the response to the oldest keep-alive in `waiting`, and removes it from the queue. Never completes if the
-/// queue is empty.
-async fn next_response(waiting: &mut VecDeque<oneshot::Receiver<KeptAlive>>) -> KeptAlive {
-    let Some(first) = waiting.front_mut() else { return std::future::pending().await };
-    let response = first.await;
-    waiting.pop_front();
-    response.unwrap_or_else(|_| Err(stopped()))
+impl KeepAliveStream {
+    /// The response to the oldest keep-alive, or `None` after the last. This method may stop for good at any `await`: see
+    /// [`run_apart`].
+    async fn next(&mut self) -> Result<Option<pb::LeaseKeepAliveResponse>, Status> {
+        loop {
+            if let Some(held) = &mut self.held {
+                held.set(self.waiting.len() * WAITING_BYTES);
+            }
+            let requests = self.requests.as_mut().filter(|_| self.waiting.len() < MAX_WAITING);
+            tokio::select! {
+                biased;
+                Some(request) = OptionFuture::from(requests.map(Streaming::message)) => match request? {
+                    Some(request) => self.submit(request.id).await?,
+                    None => self.requests = None,
+                },
+                Some(response) = OptionFuture::from(self.waiting.front_mut()) => {
+                    self.waiting.pop_front();
+                    return response.unwrap_or_else(|_| Err(stopped())).map(Some);
+                }
+                else => return Ok(None),
+            }
+        }
+    }
+
+    /// Adds a keep-alive to the next round.
+    async fn submit(&mut self, id: i64) -> Result<(), Status> {
+        let (reply, response) = oneshot::channel();
+        let request = KeepAlive { id, caller: Arc::clone(&self.caller), reply };
+        let LeaseService { service, keep_alives } = self.leases.clone();
+        self.waiting.push_back(response);
+        run_apart(async move {
+            // If this takes time, the stream waits for it, and not everyone's next command.
+            service.identify(&request.caller).await?;
+            keep_alives.send(request).await.map_err(|_| stopped())
+        })
+        .await
+    }
 }
 
 /// Extracts the `LeaseResponse` from a store response, keeping the header. Fails for any other kind of response.
