@@ -157,7 +157,7 @@ impl ConnectionSlots {
         SLOTS.clone()
     }
 
-    fn new(capacity: usize) -> Self {
+    pub(crate) fn new(capacity: usize) -> Self {
         let open = Mutex::default();
         Self(Arc::new(SlotPool {
             capacity,

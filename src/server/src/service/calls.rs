@@ -84,7 +84,7 @@ impl SharedService {
             if max_result_of(metadata).is_some_and(|most| answer.0.bytes() > most) {
                 return Err(store_error(KvError::ResultTooLarge));
             }
-            Box::pin(room_for_read(caller, answer, read)).await
+            Box::pin(room_for_read(caller.room_slot(), answer, read)).await
         });
         within(span, pin!(self.until_deadline(metadata, CallKind::Read, answer))).await
     }

@@ -2,7 +2,7 @@
 //!
 //! Every call gets its results through [`SharedService::query`] or [`SharedService::propose_command`], so the wait is
 //! the same for every method and encoding. The [`Room`](crate::admission::result_queue::Room) goes into the call's
-//! [`RoomSlot`](crate::admission::result_queue::RoomSlot), from which the code that sends the response takes it.
+//! [`RoomSlot`], from which the code that sends the response takes it.
 
 use consensusctl_client::proto::{Header, LARGE_RESULT};
 use consensusctl_kv::{KeyValue, KvError, MAX_RESULT_BYTES, Response, TxnOpResponse, TxnResponse};
@@ -12,6 +12,7 @@ use tonic::Status;
 use super::SharedService;
 use super::caller::Caller;
 use crate::admission::connection_slots::ConnectionMemory;
+use crate::admission::result_queue::RoomSlot;
 use crate::api::errors::{ExecuteResult, store_error};
 
 type Answer = (Response, Header);
@@ -28,11 +29,11 @@ fn is_too_large(bytes: usize, memory: &ConnectionMemory) -> bool {
 /// Waits for room for the `answer` to a read. An answer may take memory while it waits. So unless there is plenty, it is
 /// dropped, and `read_again` produces another.
 pub(super) async fn room_for_read<F: Future<Output = ExecuteResult>>(
-    caller: &Caller,
+    room_slot: Option<(&ConnectionMemory, &RoomSlot)>,
     mut answer: Answer,
     read_again: impl Fn() -> F,
 ) -> ExecuteResult {
-    let Some((memory, slot)) = caller.room_slot() else { return Ok(answer) };
+    let Some((memory, slot)) = room_slot else { return Ok(answer) };
     let mut reserved_bytes = 0;
     loop {
         let bytes = answer.0.bytes();
@@ -103,4 +104,44 @@ fn count_keys_in(txn: &TxnResponse) -> usize {
         TxnOpResponse::Txn(nested) => count_keys_in(nested),
     };
     txn.responses.iter().map(of).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::pin::pin;
+
+    use consensusctl_core::NodeId;
+    use consensusctl_kv::RangeResponse;
+
+    use super::*;
+    use crate::admission::connection_slots::ConnectionSlots;
+
+    fn answer() -> Answer {
+        let kvs = vec![KeyValue { value: vec![0; LARGE_RESULT].into(), ..KeyValue::default() }];
+        let header = Header { cluster_id: 1, member_id: NodeId(1), epoch: 1 };
+        (Response::Range(RangeResponse { kvs, ..RangeResponse::default() }), header)
+    }
+
+    #[tokio::test]
+    async fn a_waiting_read_is_repeated_only_if_memory_is_scarce() {
+        for is_scarce in [false, true] {
+            let slots = ConnectionSlots::new(1);
+            let connection = slots.take([127, 0, 0, 1].into()).await;
+            let memory = connection.memory();
+            let _others = memory.hold(if is_scarce { slots.limit() / 2 } else { 0 });
+            let earlier_result = memory.take_turn(memory.max_result_bytes()).await;
+            let is_repeated = Cell::new(false);
+            let read_again = || {
+                is_repeated.set(true);
+                std::future::ready(Ok(answer()))
+            };
+            let slot = RoomSlot::default();
+            let mut waiting = pin!(room_for_read(Some((&memory, &slot)), answer(), read_again));
+            assert!(waiting.as_mut().now_or_never().is_none());
+            drop(earlier_result);
+            assert_eq!(waiting.await.unwrap().0, answer().0);
+            assert_eq!(is_repeated.get(), is_scarce);
+        }
+    }
 }
