@@ -58,7 +58,7 @@ impl ProvenanceArgs {
 /// Checks the signatures of a backup for `etcd --restore`, which has no options for that.
 pub(crate) fn check_for_etcd(context: &CliContext<'_>, backup: &Backup<Store>) -> Result<(), Error> {
     let signers = signers(context, backup, None, None).map_err(|error| {
-        error.hint("to use it anyway, run `backup restore` with --signed-by or --unverified, and save a backup of that cluster")
+        error.hint("to use it anyway, run `backup restore --unverified`, and save a backup of that cluster")
     })?;
     if signers.is_none() && should_be_signed(backup) {
         tracing::warn!("{UNCHECKED}: `backup verify --config` checks them");

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use consensusctl_core::text::joined;
 use consensusctl_core::{DataId, NodeId, Sha256};
 use consensusctl_engine::{Backup, Salvage};
 use consensusctl_kv::Store;
@@ -120,6 +121,19 @@ fn refuse_second_cluster(dir: &EtcdDir, address: &str) -> Error {
     ))
 }
 
+/// Fails if a node with these flags has had other members, the `witnesses`. They would go on beside the restored cluster.
+fn refuse_second_restore(witnesses: &BTreeSet<String>) -> Result<()> {
+    if witnesses.is_empty() {
+        return Ok(());
+    }
+    let others = joined(witnesses);
+    Err(Error::usage(format!("this node was a member of a cluster with {others}; nothing was restored"))
+        .hint(
+            "to rejoin that cluster, leave out --restore; to replace it, stop its members, and pass a new \
+         --initial-cluster-token",
+        ))
+}
+
 impl EtcdFlags {
     /// Returns who the node in `dir` is. If the node has yet to create its data, also returns the id for that data.
     pub(super) async fn identify(
@@ -139,11 +153,16 @@ impl EtcdFlags {
         if !is_restoring && !self.text("bump-revision").is_empty() {
             return Err(self.invalid("bump-revision", "it needs --restore"));
         }
+        let witnesses = || {
+            let link = state.map(|state| MarkerLink::new(self, dir, urls, state));
+            link.map_or(Ok(BTreeSet::new()), |link| link.witnesses())
+        };
         let identity = match dir.contents()? {
             Contents::Empty | Contents::PartlyRestored if is_joining && is_restoring => {
                 return Err(self.invalid("initial-cluster-state", "--restore is for a new cluster"));
             }
             Contents::Empty | Contents::PartlyRestored if is_restoring => {
+                refuse_second_restore(&witnesses()?)?;
                 self.restore(dir, urls, state, check_backup)?
             }
             Contents::Empty | Contents::PartlyRestored if is_joining => {
@@ -157,8 +176,7 @@ impl EtcdFlags {
             }
             Contents::Empty => {
                 let founder = self.as_founder(urls)?;
-                let witnesses = state.map(|state| MarkerLink::new(self, dir, urls, state).witnesses());
-                let witnesses = witnesses.transpose()?.unwrap_or_default();
+                let witnesses = witnesses()?;
                 // A founder asks the other founders in any case, but would not wait for members that joined later.
                 if !witnesses.is_subset(&founder.identity.members.values().cloned().collect()) {
                     return self.join(dir, witnesses, urls, credentials).await;

@@ -26,10 +26,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
-use consensusctl_core::{Configuration, Lsn, NodeId, SecretKey, Time, probe};
+use consensusctl_core::{Lsn, NodeId, SecretKey, Time, probe};
 use consensusctl_telemetry::WireVersions;
 use consensusctl_wal::{IncarnationStart, PeerMarkers, RollbackMarker, SignedMarker};
 
+use super::address_book::AddressBook;
 use super::founding::Founding;
 
 /// How long a handshake counts as recent. Peers repeat the handshake several times within this period, so a process
@@ -120,8 +121,8 @@ pub struct Handshake {
     /// A rollback marker records how far a node's durable log had got, so that an older copy of its data can be
     /// detected.
     stored: BTreeSet<NodeId>,
-    /// The address of each member.
-    members: BTreeMap<NodeId, String>,
+    /// The address of each peer.
+    addresses: BTreeMap<NodeId, String>,
 }
 
 #[derive(Debug)]
@@ -172,19 +173,22 @@ impl Handshake {
             processes: BTreeMap::new(),
             witness: None,
             stored,
-            members: BTreeMap::new(),
+            addresses: BTreeMap::new(),
         }
     }
 
-    /// Notes who the members are now.
-    pub fn follow(&mut self, configuration: &Configuration) {
-        self.members = configuration.members().map(|(id, member)| (id, member.address.clone())).collect();
-        self.setup.earlier_witnesses.retain(|id, _| !configuration.removed().contains(id));
+    /// Notes where the node calls its peers now, and which members were `removed`.
+    ///
+    /// A peer that is merely missing keeps its address, because a node that catches up passes through old configurations.
+    pub fn follow(&mut self, book: &AddressBook, removed: &BTreeSet<NodeId>) {
+        self.addresses.extend(book.peers().iter().filter_map(|(id, all)| Some((*id, all.first()?.clone()))));
+        self.addresses.retain(|id, _| !removed.contains(id));
+        self.setup.earlier_witnesses.retain(|id, _| !removed.contains(id));
     }
 
     /// The [witnesses](consensusctl_wal::OwnMarker::witnesses) for the node's own marker.
     pub fn witnesses(&self) -> BTreeMap<NodeId, String> {
-        let met = self.members.iter().filter(|(id, _)| self.markers.of.contains_key(id));
+        let met = self.addresses.iter().filter(|(id, _)| self.markers.of.contains_key(id));
         self.setup.earlier_witnesses.iter().chain(met).map(|(id, address)| (*id, address.clone())).collect()
     }
 

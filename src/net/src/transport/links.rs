@@ -106,8 +106,8 @@ impl<P: Wire> Links<P> {
     /// Peers whose address is not valid get no connection.
     pub fn follow(&mut self, configuration: &Configuration) -> Result<(), BadAddress> {
         self.shared.clients.set_key_changes(&configuration.keys);
-        self.shared.handshake.with(|it, _| it.follow(configuration));
         self.addresses.follow(configuration);
+        self.shared.handshake.with(|it, _| it.follow(&self.addresses, configuration.removed()));
         self.sender.send_modify(|sender| sender.members = configuration.ids().count() as u32);
         self.update_dialers()
     }

@@ -6,7 +6,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use consensusctl_coordination::{Commits, Handshake, MarkerKeeper, Markers};
+use consensusctl_coordination::{Commits, Handshake, Launch, MarkerKeeper, Markers};
 use consensusctl_core::{Lsn, NodeId, StateMachine};
 use consensusctl_net::transport::SharedHandshake;
 use consensusctl_telemetry::StorageFault;
@@ -115,6 +115,11 @@ pub(crate) struct OwnMarkerFile {
 impl OwnMarkerFile {
     pub(crate) fn new(config: &NodeConfig, owner: Identity) -> Self {
         let path = config.marker.clone();
+        if path.is_none() && config.launch != Launch::Supervised {
+            tracing::warn!(
+                "has no place for a rollback marker, so only its peers can notice that it has lost data"
+            );
+        }
         Self { path, owner, names_witnesses: config.allows_joint_restore, fault: watch::Sender::default() }
     }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use consensusctl_coordination::{Availability, Obstacle};
+use consensusctl_core::Goal;
 use consensusctl_telemetry::ProblemKind;
 use futures_util::stream::{StreamExt as _, repeat};
 
@@ -85,6 +86,8 @@ pub(crate) struct ReplicaHealth {
     pub(super) is_corrupt: bool,
     /// Whether the replica does not vote.
     pub(super) abstains: bool,
+    /// Whether the replica is not meant to vote.
+    pub(super) is_learner: bool,
 }
 
 /// The checks of a server without a replica, which all pass.
@@ -164,5 +167,6 @@ async fn health_of(node: &Handle) -> Result<ReplicaHealth, String> {
         alarms: alarms.map(|alarm| alarm.name.clone()).collect(),
         is_corrupt: status.problems().iter().any(|problem| is_corruption(problem.kind)),
         abstains: status.replica.abstains,
+        is_learner: node.configuration().get(status.id).is_some_and(|member| member.goal == Goal::Learner),
     })
 }

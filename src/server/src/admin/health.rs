@@ -140,9 +140,9 @@ impl HealthService {
             return Err("RAFT NO LEADER".to_owned());
         }
         for (name, check) in if is_local { LIVE } else { READY } {
-            if !matches!(check, HealthCheck::DataCorruption | HealthCheck::NonLearner)
-                && !is_excluded(query, name)
-            {
+            // As in etcd, a learner is healthy. A voter that does not vote yet is not.
+            let is_waived = *check == HealthCheck::NonLearner && health.is_learner;
+            if *check != HealthCheck::DataCorruption && !is_waived && !is_excluded(query, name) {
                 let is_read = matches!(check, HealthCheck::SerializableRead | HealthCheck::LinearizableRead);
                 let prefix = if is_read { "RANGE ERROR:" } else { "" };
                 self.run(*check, &health).await.map_err(|why| format!("{prefix}{why}"))?;

@@ -2,7 +2,7 @@ use consensusctl_core::{MemberSpec, MembershipChange};
 use consensusctl_wal::{RollbackMarker, SignedMarker};
 
 use super::*;
-use crate::{Handshake, HandshakeSetup};
+use crate::{AddressBook, Handshake, HandshakeSetup};
 
 const LAUNCHES: [Launch; 3] = [Launch::Configured, Launch::EtcdFlags, Launch::Supervised];
 
@@ -202,15 +202,19 @@ fn older_copies_go_on_only_if_all_members_have_gone_back() {
 
 #[test]
 fn a_witness_is_a_member_that_the_node_has_met_with_any_of_its_directories() {
-    let all = Configuration::without_addresses(ids(4));
+    let [unknown, first, all] = [0, 1, 4].map(|count| Configuration::without_addresses(ids(count)));
     let rest = ids(2).into_iter().map(|id| (id, MemberSpec::new(String::new(), true))).collect();
     let two = all.after(&MembershipChange::new(Index::ZERO, rest), Index(1));
     let earlier_witnesses = [2, 3].map(|id| (NodeId(id), String::new())).into();
     let rejoined =
         Handshake::new(HandshakeSetup { earlier_witnesses, ..Default::default() }, PeerMarkers::default());
     for mut node in [start(NodeId(1), Fate::KeptItsData, &ids(3), &all), rejoined] {
-        for (members, expected) in [(&all, &[2, 3][..]), (&two, &[2])] {
-            node.follow(members);
+        let mut book =
+            AddressBook::new(NodeId(1), ids(4).into_iter().map(|id| (id, String::new())).collect());
+        for (members, expected) in [(&unknown, &[2, 3][..]), (&first, &[2, 3]), (&all, &[2, 3]), (&two, &[2])]
+        {
+            book.follow(members);
+            node.follow(&book, members.removed());
             assert_eq!(node.witnesses().keys().map(|id| id.0).collect::<Vec<_>>(), expected);
         }
     }
