@@ -22,15 +22,11 @@ use crate::{Error, Result, StateDir};
 pub(super) struct MarkerLink(PathBuf);
 
 impl MarkerLink {
-    /// A start with another directory, peer URL, founders or token has another link, and so can begin a new cluster.
+    /// A start with another directory, peer URL or token has another link, and so can begin a new cluster.
     pub(super) fn new(flags: &EtcdFlags, dir: &EtcdDir, urls: &NodeUrls, state: &StateDir) -> Self {
         let path = std::path::absolute(&dir.path).unwrap_or_else(|_| dir.path.clone());
-        let start = [
-            &path.to_string_lossy(),
-            &*member_address(&urls.for_peers),
-            flags.text("initial-cluster"),
-            flags.text("initial-cluster-token"),
-        ];
+        let start =
+            [&path.to_string_lossy(), &*member_address(&urls.for_peers), flags.text("initial-cluster-token")];
         let digest = Sha256::digest(start.join("\0").as_bytes());
         Self(markers_folder(state.path()).join(format!("etcd-{}", hex::encode(&digest.0[..8]))))
     }

@@ -117,7 +117,8 @@ impl OwnMarkerFile {
         let path = config.marker.clone();
         if path.is_none() && config.launch != Launch::Supervised {
             tracing::warn!(
-                "has no place for a rollback marker, so only its peers can notice that it has lost data"
+                "has no rollback marker, so only its peers can notice that it has lost data: set XDG_STATE_HOME to a \
+                 directory that it can write to"
             );
         }
         Self { path, owner, names_witnesses: config.allows_joint_restore, fault: watch::Sender::default() }
