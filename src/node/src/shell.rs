@@ -180,16 +180,8 @@ impl<M: StateMachine> Node<M> {
         observer.on_recovered(Index(sequencer.status().last));
         observer.on_idle(executor.state());
         let data_dir = Arc::new(data_dir);
-        let stages = Stages {
-            logger,
-            log_loop,
-            executor,
-            observer,
-            snapshot_store,
-            consistency,
-            data_dir: data_dir.clone(),
-        };
-        let (mut threads, work) = start_threads(config.id, &context, stages, &failed)?;
+        let stages = Stages { logger, log_loop, executor, observer, snapshot_store, consistency };
+        let (mut threads, work) = start_threads(config.id, &context, stages, &data_dir, &failed)?;
         let lost = commits.lost;
         let commits = SharedCommits::new(commits);
         let shared = commits.clone();
@@ -199,17 +191,18 @@ impl<M: StateMachine> Node<M> {
             let handshake = handshake.clone();
             move || run_markers(markers, &own_file, &handshake, &shared, &quarantine, &for_markers)
         };
-        threads.push(spawn(format!("markers-{}", config.id), failed.clone(), write_markers)?);
+        threads.push(spawn(
+            format!("markers-{}", config.id),
+            data_dir.clone(),
+            failed.clone(),
+            write_markers,
+        )?);
         let (stop_scrubbing, scrubbing_stopped) = mpsc::channel();
         let scrub = {
             let quarantine = quarantine.clone();
-            move || {
-                // Unlike the log thread, this one keeps the directory locked during a quarantine.
-                let _locked = data_dir;
-                quarantine.check_files(scrubber, clock, &scrubbing_stopped)
-            }
+            move || quarantine.check_files(scrubber, clock, &scrubbing_stopped)
         };
-        threads.push(spawn(format!("scrub-{}", config.id), failed.clone(), scrub)?);
+        threads.push(spawn(format!("scrub-{}", config.id), data_dir, failed.clone(), scrub)?);
 
         let (requests, from_handle) = async_mpsc::unbounded_channel();
         let mut core = Core {

@@ -130,7 +130,7 @@ fn refuse_second_restore(witnesses: &BTreeSet<String>) -> Result<()> {
     Err(Error::usage(format!("this node was a member of a cluster with {others}; nothing was restored"))
         .hint(
             "to rejoin that cluster, leave out --restore; to replace it, stop its members, and pass a new \
-         --initial-cluster-token",
+             --initial-cluster-token",
         ))
 }
 

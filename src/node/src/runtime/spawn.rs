@@ -26,7 +26,6 @@ pub(crate) struct Stages<M: StateMachine> {
     pub(crate) observer: Box<dyn Observer<M> + Send>,
     pub(crate) snapshot_store: SnapshotStore<M>,
     pub(crate) consistency: ConsistencyChecker,
-    pub(crate) data_dir: Arc<DataDir>,
 }
 
 /// Spawns a node's worker threads. Returns their join handles, and the channels for sending work to them.
@@ -34,9 +33,10 @@ pub(crate) fn start_threads<P: Protocol, M: StateMachine>(
     id: NodeId,
     context: &Arc<ThreadContext<P>>,
     stages: Stages<M>,
+    data_dir: &Arc<DataDir>,
     failed: &watch::Sender<Option<NodeFailure>>,
 ) -> std::io::Result<(Vec<JoinHandle<()>>, Work<M>)> {
-    let Stages { logger, log_loop, executor, observer, snapshot_store, consistency, data_dir } = stages;
+    let Stages { logger, log_loop, executor, observer, snapshot_store, consistency } = stages;
     let (to_checker, for_checker) = mpsc::channel();
     let (to_log, for_log) = mpsc::channel();
     let (to_apply, for_apply) = mpsc::channel();
@@ -52,7 +52,7 @@ pub(crate) fn start_threads<P: Protocol, M: StateMachine>(
     };
     let (apply_stage, state) = ApplyStage::share(context.clone(), executor, observer, channels);
     let work = Work { log: to_log, segments: to_segments, state, snapshot_store: to_snapshots };
-    let segment_thread = spawn(format!("segments-{id}"), failed.clone(), {
+    let segment_thread = spawn(format!("segments-{id}"), data_dir.clone(), failed.clone(), {
         let context = context.clone();
         let log = work.log.clone();
         let reader = logger.reader();
@@ -61,42 +61,39 @@ pub(crate) fn start_threads<P: Protocol, M: StateMachine>(
                 .or_else(|error| context.on_storage_error(&error))
         }
     })?;
-    let checker_thread = spawn(format!("check-{id}"), failed.clone(), {
+    let checker_thread = spawn(format!("check-{id}"), data_dir.clone(), failed.clone(), {
         let context = context.clone();
-        let data_dir = data_dir.clone();
         move || {
-            let _locked = data_dir;
             run_checker(&context, consistency, &for_checker);
             Ok(())
         }
     })?;
-    let log_thread = spawn(format!("log-{id}"), failed.clone(), {
+    let log_thread = spawn(format!("log-{id}"), data_dir.clone(), failed.clone(), {
         let context = context.clone();
         let work = work.clone();
+        let dir = data_dir.path().to_owned();
         move || {
-            // The closure holds the directory's lock for as long as the log may be written.
-            let ended =
-                threads::run_log(&context, logger, log_loop, data_dir.path(), &for_log, &work.segments);
+            let ended = threads::run_log(&context, logger, log_loop, &dir, &for_log, &work.segments);
             // A sync that has failed must not look like one that has stalled.
             context.counters.fsync_began_us.store(0, Ordering::Relaxed);
             ended.or_else(|error| context.on_storage_error(&error))
         }
     })?;
-    let apply_thread = spawn(format!("apply-{id}"), failed.clone(), {
+    let apply_thread = spawn(format!("apply-{id}"), data_dir.clone(), failed.clone(), {
         let context = context.clone();
         move || {
             ApplyStage::run(&apply_stage, &context, &for_apply)
                 .map_err(|error| NodeFailure::Broken(error.to_string()))
         }
     })?;
-    let query_thread = spawn(format!("queries-{id}"), failed.clone(), {
+    let query_thread = spawn(format!("queries-{id}"), data_dir.clone(), failed.clone(), {
         let context = context.clone();
         move || {
             run_queries(&context, &for_queries);
             Ok(())
         }
     })?;
-    let snapshot_thread = spawn(format!("snapshots-{id}"), failed.clone(), {
+    let snapshot_thread = spawn(format!("snapshots-{id}"), data_dir.clone(), failed.clone(), {
         let context = context.clone();
         let work = work.clone();
         move || {
@@ -132,13 +129,17 @@ pub(crate) fn spawn_core(
 }
 
 /// Runs `work` on its own thread. An error or a panic becomes the node's failure.
+///
+/// The thread keeps the data directory's `lock` meanwhile, so that the next process finds nobody who still writes there.
 pub(crate) fn spawn(
     name: String,
+    lock: impl Send + 'static,
     failed: watch::Sender<Option<NodeFailure>>,
     work: impl FnOnce() -> Result<(), NodeFailure> + Send + 'static,
 ) -> std::io::Result<JoinHandle<()>> {
     std::thread::Builder::new().name(name.clone()).spawn(move || {
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(work));
+        drop(lock);
         let why = match result {
             Ok(Ok(())) => return,
             Ok(Err(why)) => why,
@@ -161,7 +162,7 @@ mod tests {
     fn a_failure_has_the_message_of_its_panic() {
         let failure_of = |work: fn() -> Result<(), NodeFailure>| {
             let (failed, failure) = watch::channel(None);
-            spawn("apply".to_owned(), failed, work).unwrap().join().unwrap();
+            spawn("apply".to_owned(), (), failed, work).unwrap().join().unwrap();
             failure.borrow().as_ref().unwrap().to_string()
         };
         assert!(failure_of(|| panic!("empty")).contains("thread apply panicked: empty"));
@@ -177,7 +178,7 @@ mod tests {
             std::future::pending::<()>().await;
         };
         spawn_core(idle_core, failed.clone());
-        spawn("apply".to_owned(), failed, || panic!("empty")).unwrap();
+        spawn("apply".to_owned(), (), failed, || panic!("empty")).unwrap();
         tokio::time::timeout(std::time::Duration::from_mins(1), caller).await.unwrap().unwrap_err();
     }
 }
