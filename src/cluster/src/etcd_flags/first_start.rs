@@ -5,7 +5,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use consensusctl_core::text::joined;
 use consensusctl_core::{DataId, NodeId, Sha256};
 use consensusctl_engine::{Backup, Salvage};
 use consensusctl_kv::Store;
@@ -107,31 +106,17 @@ pub(super) fn cluster_of(identity: &Identity) -> ClusterConfig {
     }
 }
 
-/// The error for a node that had founded a cluster before the member at `address` could object.
+/// The error for a node that has data of its own, and has heard the objection of the member at `address`.
 fn refuse_second_cluster(dir: &EtcdDir, address: &str) -> Error {
     let path = dir.path.display();
     Error::usage(format!(
-        "{path} has a second cluster: this node was started empty while the cluster of {address}, whose member it is, was \
-         unreachable"
+        "{path} has a second cluster: it was founded or restored in the place of a member of the cluster of {address}"
     ))
     .hint(format!(
         "to rejoin that cluster, move {path}/member aside; to keep the second cluster, stop the members of the first, and \
-         remove {}",
+         remove {}; then start without --restore",
         dir.objection_file().display()
     ))
-}
-
-/// Fails if a node with these flags has had other members, the `witnesses`. They would go on beside the restored cluster.
-fn refuse_second_restore(witnesses: &BTreeSet<String>) -> Result<()> {
-    if witnesses.is_empty() {
-        return Ok(());
-    }
-    let others = joined(witnesses);
-    Err(Error::usage(format!("this node was a member of a cluster with {others}; nothing was restored"))
-        .hint(
-            "to rejoin that cluster, leave out --restore; to replace it, stop its members, and pass a new \
-             --initial-cluster-token",
-        ))
 }
 
 impl EtcdFlags {
@@ -153,35 +138,34 @@ impl EtcdFlags {
         if !is_restoring && !self.text("bump-revision").is_empty() {
             return Err(self.invalid("bump-revision", "it needs --restore"));
         }
-        let witnesses = || {
-            let link = state.map(|state| MarkerLink::new(self, dir, urls, state));
-            link.map_or(Ok(BTreeSet::new()), |link| link.witnesses())
-        };
         let identity = match dir.contents()? {
-            Contents::Empty | Contents::PartlyRestored if is_joining && is_restoring => {
-                return Err(self.invalid("initial-cluster-state", "--restore is for a new cluster"));
-            }
-            Contents::Empty | Contents::PartlyRestored if is_restoring => {
-                refuse_second_restore(&witnesses()?)?;
-                self.restore(dir, urls, state, check_backup)?
-            }
             Contents::Empty | Contents::PartlyRestored if is_joining => {
                 return self.join(dir, BTreeSet::new(), urls, credentials).await;
             }
-            Contents::PartlyRestored => {
+            Contents::PartlyRestored if !is_restoring => {
                 let path = dir.path.display();
                 return Err(Error::usage(format!("the restore into {path} did not finish")).hint(format!(
                     "repeat it with --restore; to start empty instead, remove {path}/member"
                 )));
             }
-            Contents::Empty => {
+            Contents::Empty | Contents::PartlyRestored => {
                 let founder = self.as_founder(urls)?;
-                let witnesses = witnesses()?;
+                let link = state.map(|state| MarkerLink::new(self, dir, urls, state));
+                let witnesses = link.map_or(Ok(BTreeSet::new()), |link| link.witnesses())?;
                 // A founder asks the other founders in any case, but would not wait for members that joined later.
                 if !witnesses.is_subset(&founder.identity.members.values().cloned().collect()) {
                     return self.join(dir, witnesses, urls, credentials).await;
                 }
-                return Ok((founder.begin_empty(dir)?, Some(DataId::BOOTSTRAP)));
+                if !is_restoring {
+                    return Ok((founder.begin_empty(dir)?, Some(DataId::BOOTSTRAP)));
+                }
+                self.restore(dir, founder, state, check_backup)?
+            }
+            Contents::Objected(Objection { address, has_data: false }) => {
+                return self.join(dir, [address].into(), urls, credentials).await;
+            }
+            Contents::Objected(Objection { address, has_data: true }) => {
+                return Err(refuse_second_cluster(dir, &address));
             }
             _ if is_restoring => {
                 return Err(Error::usage(format!(
@@ -191,12 +175,6 @@ impl EtcdFlags {
                 .hint(
                     "--restore is for one start, with an empty directory and a new --initial-cluster-token",
                 ));
-            }
-            Contents::Objected(Objection { address, is_late: false }) => {
-                return self.join(dir, [address].into(), urls, credentials).await;
-            }
-            Contents::Objected(Objection { address, is_late: true }) => {
-                return Err(refuse_second_cluster(dir, &address));
             }
             Contents::Restored(cluster) => self.adopt(dir, &cluster)?,
             Contents::Node(identity) if self.is_set("force-new-cluster") => {
@@ -227,6 +205,14 @@ impl EtcdFlags {
         urls: &NodeUrls,
         credentials: &Credentials,
     ) -> Result<(Identity, Option<DataId>)> {
+        if !self.text("restore").is_empty() {
+            let error =
+                Error::usage("--restore is for a new cluster, but this node is a member of one that exists");
+            return Err(error.hint(
+                "to join that cluster, leave out --restore; to replace it, stop its members, and pass \
+                 --initial-cluster-state new with a new --initial-cluster-token",
+            ));
+        }
         let without_quorum = if known.is_empty() {
             "if the cluster is new, start all members with an empty --data-dir and --initial-cluster-state new"
         } else {
@@ -254,15 +240,14 @@ impl EtcdFlags {
             .map_err(|why| self.invalid("initial-cluster", why))
     }
 
-    /// Founds a cluster with the data in `--restore`.
+    /// Makes `node` a founder with the data in `--restore`.
     fn restore(
         &mut self,
         dir: &EtcdDir,
-        urls: &NodeUrls,
+        node: NewNode,
         state: Option<&StateDir>,
         check_backup: CheckBackup<'_>,
     ) -> Result<Identity> {
-        let node = self.as_founder(urls)?;
         let file = Path::new(self.text("restore"));
         if file.exists() {
             dir.note_restore()?;

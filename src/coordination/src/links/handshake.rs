@@ -65,6 +65,8 @@ pub struct Greeting {
     pub remembered: Option<SignedMarker>,
     /// Whether the sender learned the log position in the field `remembered` within the last few seconds.
     pub is_recent: bool,
+    /// Whether the sender knows a leader, so that its cluster has a quorum.
+    pub has_leader: bool,
     /// The sender's address: see [`HandshakeSetup::address`].
     pub address: String,
     /// The sender's initial state: see [`HandshakeSetup::first_state`].
@@ -112,6 +114,7 @@ pub struct HandshakeSetup {
 pub struct Handshake {
     pub(super) setup: HandshakeSetup,
     durable: Lsn,
+    has_leader: bool,
     markers: PeerMarkers,
     /// For each peer, the process from which its most recent handshake came.
     processes: BTreeMap<NodeId, PeerProcess>,
@@ -169,6 +172,7 @@ impl Handshake {
         Self {
             setup,
             durable: Lsn::ZERO,
+            has_leader: false,
             markers,
             processes: BTreeMap::new(),
             witness: None,
@@ -197,6 +201,11 @@ impl Handshake {
         self.durable = durable;
     }
 
+    /// Notes whether the node knows a leader.
+    pub fn on_leader(&mut self, has_leader: bool) {
+        self.has_leader = has_leader;
+    }
+
     /// Notes the time. Must be called regularly while the node is a [founder without proof](Founding::is_asking).
     pub fn on_time(&mut self, now: Time) {
         if self.setup.founding.is_asking() && self.witness.is_none() {
@@ -219,7 +228,7 @@ impl Handshake {
         // A node with peers of its own is not the only one that would be lost.
         if is_earlier
             && self.markers.of.is_empty()
-            && self.setup.founding.on_remembered_elsewhere(&message.address)
+            && self.setup.founding.on_remembered_elsewhere(&message.address, message.has_leader)
         {
             self.witness = Some(peer);
         }
@@ -275,6 +284,7 @@ impl Handshake {
             reached: self.marker().map(sign),
             remembered: self.markers.of.get(&peer).copied(),
             is_recent: self.running(peer, now).is_some(),
+            has_leader: self.has_leader,
             address: self.setup.address.clone(),
             first_state: self.setup.first_state.clone(),
             is_first,

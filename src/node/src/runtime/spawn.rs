@@ -159,6 +159,16 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_thread_keeps_the_lock_for_as_long_as_it_works() {
+        let lock = Arc::new(());
+        let held = Arc::downgrade(&lock);
+        let (report, holders) = mpsc::channel();
+        let work = move || report.send(held.strong_count()).map_err(|_| NodeFailure::Removed);
+        spawn("log".to_owned(), lock, watch::Sender::default(), work).unwrap().join().unwrap();
+        assert_eq!(holders.recv(), Ok(1));
+    }
+
+    #[test]
     fn a_failure_has_the_message_of_its_panic() {
         let failure_of = |work: fn() -> Result<(), NodeFailure>| {
             let (failed, failure) = watch::channel(None);

@@ -9,7 +9,7 @@ mod site;
 
 use std::sync::Mutex;
 
-use site::{Answer, Site, Way};
+use site::{Answer, Origin, Site, Way};
 
 use crate::support::shell::Shell;
 use crate::support::{eventually, is_installed};
@@ -46,9 +46,13 @@ enum Peers {
 struct Case(Way, Directory, Peers);
 
 impl Case {
-    /// Whether nobody who knows of the cluster can be reached. A sole founder then has nobody to wait for, as in etcd.
+    /// Whether nobody who knows of the cluster can be reached, and the node has no reason to wait for anybody: its marker is
+    /// lost, or an operator has just restored its directory. A sole founder then begins, as in etcd.
     fn is_undecidable(self) -> bool {
-        matches!(self, Self(Way::Grown(_), Directory::Empty, Peers::Down | Peers::Empty))
+        let Self(way, directory, peers) = self;
+        let begins =
+            directory == Directory::Empty || (directory, way.origin()) == (Directory::Lost, Origin::Etcdutl);
+        matches!(way, Way::Grown(..)) && begins && matches!(peers, Peers::Down | Peers::Empty)
     }
 
     /// Whether the cluster must serve again without an operator, if all its other members kept their data.
@@ -58,7 +62,7 @@ impl Case {
                 false
             }
             Self(_, Directory::Intact, _) => true,
-            Self(way, Directory::Lost, _) => way.has_etcd_flags(),
+            Self(way, Directory::Lost, _) => way.has_etcd_flags() && way.catches_up(),
             Self(way, Directory::Empty, _) => way.catches_up() && !self.is_undecidable(),
         }
     }
@@ -94,6 +98,9 @@ impl Case {
                 (2..last).for_each(|id| site.start(id));
             }
         }
+        if peers == Peers::Running && way.origin() != Origin::Nothing {
+            eventually("the peers have a leader", || (site.read(last) == Answer::Written).then_some(()));
+        }
         site.start(1);
 
         if peers == Peers::New {
@@ -110,6 +117,9 @@ impl Case {
         (2..=last).for_each(|id| site.start(id));
         if self.recovers() {
             eventually("it serves the write", || (site.read(1) == Answer::Written).then_some(()));
+        } else if self.is_undecidable() && way.origin() != Origin::Nothing && peers == Peers::Empty {
+            // The last of the old members has no quorum, so the restored cluster is the only one.
+            assert_eq!([site.read(last), site.read(1)], [Answer::None, Answer::Empty]);
         } else if self.is_undecidable() {
             eventually("the second cluster ends", || (!site.running().contains(&1)).then_some(()));
             site.start(1);
@@ -178,8 +188,9 @@ fn empty_nodes_do_not_found_a_cluster_that_exists() {
     let is_sampled = |case: &Case| {
         matches!(
             case,
-            Case(Way::Grown(_), Directory::Empty, Peers::Running | Peers::Down)
-                | Case(Way::Grown(_), Directory::Lost, Peers::Down)
+            Case(Way::Grown(..), Directory::Empty, Peers::Running | Peers::Down)
+                | Case(Way::Grown(_, Origin::Nothing), Directory::Lost, Peers::Down)
+                | Case(Way::Grown(_, Origin::Etcdutl), Directory::Lost, Peers::Empty)
                 | Case(Way::Create(_), Directory::Empty, Peers::Empty)
         )
     };

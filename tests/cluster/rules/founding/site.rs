@@ -20,6 +20,16 @@ pub(super) enum Program {
     Etcd,
 }
 
+/// What a founder begins with whenever it has no data directory. A snapshot is one of an empty store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Origin {
+    Nothing,
+    /// A snapshot in `--restore`.
+    RestoreFlag,
+    /// A directory from `etcdutl snapshot restore`.
+    Etcdutl,
+}
+
 /// A way to start nodes. Every start of a node repeats the same steps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Way {
@@ -34,11 +44,11 @@ pub(super) enum Way {
     /// etcd's flags, with all members as founders.
     Static(Program),
     /// etcd's flags in kubeadm's order: one founder, and `member add` for the others.
-    Grown(Program),
+    Grown(Program, Origin),
 }
 
 impl Way {
-    pub(super) const ALL: [Self; 9] = [
+    pub(super) const ALL: [Self; 11] = [
         Self::Up,
         Self::Create("raft"),
         Self::Create("pbft"),
@@ -46,21 +56,27 @@ impl Way {
         Self::Rejoin,
         Self::Static(Program::Ours),
         Self::Static(Program::Etcd),
-        Self::Grown(Program::Ours),
-        Self::Grown(Program::Etcd),
+        Self::Grown(Program::Ours, Origin::Nothing),
+        Self::Grown(Program::Etcd, Origin::Nothing),
+        Self::Grown(Program::Ours, Origin::RestoreFlag),
+        Self::Grown(Program::Ours, Origin::Etcdutl),
     ];
 
     pub(super) fn has_etcd_flags(self) -> bool {
-        matches!(self, Self::Static(_) | Self::Grown(_))
+        matches!(self, Self::Static(_) | Self::Grown(..))
     }
 
     pub(super) fn is_ours(self) -> bool {
-        !matches!(self, Self::Static(Program::Etcd) | Self::Grown(Program::Etcd))
+        !matches!(self, Self::Static(Program::Etcd) | Self::Grown(Program::Etcd, _))
     }
 
     /// Whether a node that has lost its disk comes back by itself. PBFT needs a new key, and etcd a new member.
     pub(super) fn catches_up(self) -> bool {
-        self.is_ours() && !self.signs() && self != Self::Up
+        self.is_ours() && !self.signs() && self != Self::Up && self.origin() == Origin::Nothing
+    }
+
+    pub(super) fn origin(self) -> Origin {
+        if let Self::Grown(_, origin) = self { origin } else { Origin::Nothing }
     }
 
     fn signs(self) -> bool {
@@ -99,7 +115,7 @@ impl Site {
         let nodes = if way.signs() { 4 } else { 3 };
         let ports = if way.has_etcd_flags() { 2 * nodes } else { nodes };
         let lab = Lab::new(ports, Mode::InProcess);
-        let site = Self { way, is_founding: false, processes: BTreeMap::new(), lab };
+        let mut site = Self { way, is_founding: false, processes: BTreeMap::new(), lab };
         let addresses: Vec<_> = (1..=site.size()).map(|id| site.lab.address(id)).collect();
         match way {
             Way::Create(_) | Way::Init | Way::Rejoin => {
@@ -109,10 +125,50 @@ impl Site {
                     .run(&["cluster", "new", &site.config(), "--protocol", protocol, "--member", &members])
                     .ok();
             }
-            Way::Up | Way::Static(_) | Way::Grown(_) => {}
+            Way::Up | Way::Static(_) | Way::Grown(..) => {}
+        }
+        if way.origin() != Origin::Nothing {
+            site.save_snapshot();
         }
         (1..=site.size()).for_each(|id| site.rebuild(id));
         site
+    }
+
+    /// Saves the snapshot of an empty store.
+    fn save_snapshot(&mut self) {
+        self.rebuild(1);
+        self.processes.insert(1, Running(self.command(1).args(self.etcd_flags(1)).spawn().unwrap()));
+        let save = ["snapshot", "save", &self.snapshot()];
+        eventually("the snapshot", || (self.etcdctl(1, &save).code == 0).then_some(()));
+        self.stop(1);
+    }
+
+    fn snapshot(&self) -> String {
+        self.path("snapshot.db").to_str().unwrap().to_owned()
+    }
+
+    /// Does what the way's [`Origin`] demands before a node's start. Returns further flags for that start.
+    fn restore(&self, id: u64) -> Option<String> {
+        if id != 1 || self.data(id).exists() {
+            return None;
+        }
+        match self.way.origin() {
+            Origin::Nothing => None,
+            Origin::RestoreFlag => Some(format!("--restore={}", self.snapshot())),
+            Origin::Etcdutl => {
+                let url = self.peer_url(id);
+                // Before etcd 3.5, etcdctl does the work of etcdutl.
+                let has_etcdutl = Command::new("etcdutl").output().is_ok();
+                let mut command = Command::new(if has_etcdutl { "etcdutl" } else { "etcdctl" });
+                command.args(["snapshot", "restore", &self.snapshot(), "--name=m1", "--data-dir=data"]);
+                command.args([
+                    format!("--initial-cluster=m1={url}"),
+                    format!("--initial-advertise-peer-urls={url}"),
+                ]);
+                CommandOutput::from(command.current_dir(self.host(id)).output().unwrap()).ok();
+                None
+            }
+        }
     }
 
     pub(super) fn size(&self) -> u64 {
@@ -142,7 +198,7 @@ impl Site {
         remove(&host);
         match self.way {
             Way::Create(_) | Way::Init | Way::Rejoin => copy(&self.path(&format!("hosts/node-{id}")), &host),
-            Way::Up | Way::Static(_) | Way::Grown(_) => fs::create_dir(&host).unwrap(),
+            Way::Up | Way::Static(_) | Way::Grown(..) => fs::create_dir(&host).unwrap(),
         }
     }
 
@@ -152,7 +208,7 @@ impl Site {
 
     pub(super) fn remove_log(&self, id: u64) {
         let log = match self.way {
-            Way::Static(_) | Way::Grown(_) => "member/consensusctl/node",
+            Way::Static(_) | Way::Grown(..) => "member/consensusctl/node",
             Way::Up | Way::Create(_) | Way::Init | Way::Rejoin => "wal",
         };
         remove(&self.data(id).join(log));
@@ -167,7 +223,7 @@ impl Site {
     pub(super) fn found(&mut self) {
         self.is_founding = true;
         for id in 1..=self.size() {
-            let is_added = matches!(self.way, Way::Grown(_)) && id > 1;
+            let is_added = matches!(self.way, Way::Grown(..)) && id > 1;
             if is_added {
                 let url = self.peer_url(id);
                 let add = ["member", "add", &format!("m{id}"), "--peer-urls", &url];
@@ -184,7 +240,7 @@ impl Site {
         for id in 1..=self.size() {
             eventually("every node has the write", || (self.read(id) == Answer::Written).then_some(()));
         }
-        if self.way == Way::Grown(Program::Ours) {
+        if matches!(self.way, Way::Grown(Program::Ours, _)) {
             for id in 1..=self.size() {
                 let ready = || crate::support::http(&self.lab.address(id), "GET /readyz", &[], "").0 == 200;
                 eventually("it votes", || ready().then_some(()));
@@ -199,7 +255,7 @@ impl Site {
         if self.processes.contains_key(&id) {
             let word = match self.way {
                 // If etcd is killed earlier, its log may lack the only member.
-                Way::Grown(Program::Etcd) => "ready to serve",
+                Way::Grown(Program::Etcd, _) => "ready to serve",
                 Way::Static(Program::Etcd) => "became follower",
                 _ => "listens on",
             };
@@ -217,7 +273,7 @@ impl Site {
         match self.way {
             Way::Up if id == 1 => return drop(self.lab.start()),
             Way::Up => return,
-            Way::Static(_) | Way::Grown(_) => command.args(self.etcd_flags(id)),
+            Way::Static(_) | Way::Grown(..) => command.args(self.etcd_flags(id)).args(self.restore(id)),
             Way::Init => {
                 self.command(id).args(["node", "init", "--data-dir", "data"]).status().unwrap();
                 command.args(["node", "--data-dir", "data"])
@@ -243,7 +299,7 @@ impl Site {
     }
 
     fn etcd_flags(&self, id: u64) -> Vec<String> {
-        let is_grown = matches!(self.way, Way::Grown(_));
+        let is_grown = matches!(self.way, Way::Grown(..));
         let listed = if is_grown { id } else { self.size() };
         let members: Vec<_> = (1..=listed).map(|id| format!("m{id}={}", self.peer_url(id))).collect();
         let state = if is_grown && id > 1 { "existing" } else { "new" };
@@ -283,7 +339,7 @@ impl Site {
     /// Runs `get` or `put` at a node. On PBFT, and under `cluster up`, the call goes to the whole cluster.
     fn call(&self, id: u64, args: &[&str]) -> CommandOutput {
         let target = match self.way {
-            Way::Static(_) | Way::Grown(_) => return self.etcdctl(id, args),
+            Way::Static(_) | Way::Grown(..) => return self.etcdctl(id, args),
             Way::Up => format!("--cluster={}", self.lab.name),
             _ if self.way.signs() => format!("--config={}", self.config()),
             _ => format!("--endpoints={}", self.lab.address(id)),

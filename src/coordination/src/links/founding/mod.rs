@@ -8,7 +8,8 @@
 //!    other founders that they do not remember the node, and that they name the same founders. A supervisor can replace
 //!    that word, because it sees all directories.
 //! 2. **Members that joined later can object.** All founders may have lost their disks, and a sole founder has nobody to
-//!    ask. Running members keep calling the node, so it listens to them for an [`OBJECTION_PERIOD`].
+//!    ask. Running members keep calling the node, so it listens to them for an [`OBJECTION_PERIOD`]. A founder with a
+//!    backup listens, too. It may replace a cluster that has lost its quorum, but none that works.
 //! 3. **The founders never change.** A node saves them with its proof, and does not start with a configuration that would
 //!    give its log other voters.
 //! 4. **An older copy needs proof, too.** A directory that is behind the node's rollback marker has forgotten promises, as
@@ -52,7 +53,7 @@ pub(super) struct Evidence<'a> {
     /// The members of the recovered replica.
     pub(super) members: &'a Configuration,
     pub(super) run: &'a IncarnationStart,
-    /// Whether the data comes from a backup, which only a cluster with a new id accepts.
+    /// Whether the first data came from a backup.
     pub(super) is_restored: bool,
     /// The file `peers`, whose list of incarnations already ends with this one.
     pub(super) markers: &'a PeerMarkers,
@@ -91,8 +92,8 @@ pub struct FoundersChanged {
 pub struct Objection {
     /// The address of that member, as `host:port`.
     pub address: String,
-    /// Whether the node had already founded a cluster of its own, which may have acknowledged writes.
-    pub is_late: bool,
+    /// Whether the node may have data of its own: a backup, or writes that it has acknowledged.
+    pub has_data: bool,
 }
 
 /// How far a node has come with the proof that it has forgotten no promise. The default is a node that needs none.
@@ -104,8 +105,9 @@ pub struct Founding {
     relies_on_peers: bool,
     /// Whether other voters are needed for any decision of the node.
     has_other_voters: bool,
-    /// Whether the node has chosen the id of its cluster itself, and began empty.
+    /// Whether the node has chosen the id of its cluster itself.
     has_own_id: bool,
+    is_restored: bool,
     stage: Stage,
     objection: Option<Objection>,
 }
@@ -142,16 +144,24 @@ impl Founding {
             return Err(FoundersChanged { saved: saved.clone(), listed: current });
         }
         let is_alone = saved.as_ref().unwrap_or(&current).len() == 1;
-        let has_own_data = is_restored || run.found.last_lsn > Lsn::ZERO;
-        let has_run = saved.is_some() || !markers.of.is_empty() || (is_alone && has_own_data);
+        let has_run =
+            saved.is_some() || !markers.of.is_empty() || (is_alone && run.found.last_lsn > Lsn::ZERO);
         let founders = saved.unwrap_or(current);
         let stage = if has_run || !relies_on_peers {
             evidence.stage_with_data()
         } else {
             Stage::Asking { awaited: &founders - &BTreeSet::from([me]), until: None }
         };
-        let has_own_id = launch == Launch::EtcdFlags && is_alone && !is_restored;
-        Ok(Self { founders, relies_on_peers, has_other_voters, has_own_id, stage, objection: None })
+        let has_own_id = launch == Launch::EtcdFlags && is_alone;
+        Ok(Self {
+            founders,
+            relies_on_peers,
+            has_other_voters,
+            has_own_id,
+            is_restored,
+            stage,
+            objection: None,
+        })
     }
 
     /// Whether the node still lacks the proof that its cluster is new.
@@ -268,10 +278,10 @@ impl Founding {
 
     /// Hears a member of another cluster, at `address`, that remembers an earlier node in this node's place. Returns whether
     /// this node must end.
-    pub(super) fn on_remembered_elsewhere(&mut self, address: &str) -> bool {
-        if self.has_own_id && self.objection.is_none() {
-            let is_late = self.has_saved_proof();
-            self.objection = Some(Objection { address: address.to_owned(), is_late });
+    pub(super) fn on_remembered_elsewhere(&mut self, address: &str, has_leader: bool) -> bool {
+        if self.has_own_id && (has_leader || !self.is_restored) && self.objection.is_none() {
+            let has_data = self.is_restored || self.has_saved_proof();
+            self.objection = Some(Objection { address: address.to_owned(), has_data });
         }
         self.objection.is_some()
     }

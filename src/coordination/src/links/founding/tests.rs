@@ -98,16 +98,28 @@ fn a_sole_founder_runs_only_after_the_period_for_objections_and_with_a_saved_pro
         founding.on_time(Time::ZERO);
         founding.on_saved(&founding.proven_founders());
         if is_called {
-            assert_eq!(founding.on_remembered_elsewhere("b:1"), !runs);
+            assert_eq!(founding.on_remembered_elsewhere("b:1", false), !runs);
         }
         founding.on_time(Time::ZERO + OBJECTION_PERIOD);
         assert!(!founding.may_run());
         founding.on_saved(&founding.proven_founders());
         assert_eq!(founding.may_run(), runs, "{launch:?}");
 
-        founding.on_remembered_elsewhere("b:1");
-        let is_late = founding.objection().map(|objection| objection.is_late);
-        assert_eq!(is_late, (launch == Launch::EtcdFlags).then_some(!is_called));
+        founding.on_remembered_elsewhere("b:1", false);
+        let has_data = founding.objection().map(|objection| objection.has_data);
+        assert_eq!(has_data, (launch == Launch::EtcdFlags).then_some(!is_called));
+    }
+}
+
+#[test]
+fn a_restore_gives_way_only_to_a_cluster_with_a_leader() {
+    for saved_founders in [0, 1] {
+        let markers = PeerMarkers { founders: ids(saved_founders), ..PeerMarkers::default() };
+        let mut founding =
+            Founding { is_restored: true, ..decide(Launch::EtcdFlags, 1, 0, &markers).unwrap() };
+        assert!(!founding.on_remembered_elsewhere("b:1", false));
+        assert!(founding.on_remembered_elsewhere("b:1", true));
+        assert!(founding.objection().unwrap().has_data);
     }
 }
 

@@ -45,11 +45,13 @@ impl<P: Wire> SharedLinks<P> {
         }
     }
 
-    /// The caller, if its certificate shows a member and it belongs to a cluster with another id.
+    /// The caller, if its certificate shows a member and it belongs to a cluster with another id. A cluster that was replaced
+    /// on purpose has no say.
     pub(crate) fn member_of_other_cluster<T>(&self, request: &Request<T>) -> Option<NodeId> {
         let Introduction { cluster_id, caller, .. } = read_introduction(request.metadata()).ok()?;
         let proved = request.extensions().get::<tls::PeerIdentity>()?.subject();
-        (proved == Some(Subject::Node(caller)) && cluster_id != self.identity.cluster_id).then_some(caller)
+        let is_other = cluster_id != self.identity.cluster_id && Some(cluster_id) != self.replaced_cluster;
+        (proved == Some(Subject::Node(caller)) && is_other).then_some(caller)
     }
 
     /// Identifies who makes a call.
