@@ -326,8 +326,14 @@ impl NodeServer {
             }
             NodeFailure::ClusterExists(ref objection) => {
                 self.kill().await;
-                remember_objection(&config.node.data_dir, objection)?;
-                Err(Error::failed(failure.to_string()))
+                // Other founders heed objections only before they serve, and so listen again at their next start.
+                if config.node.launch == Launch::EtcdFlags {
+                    remember_objection(&config.node.data_dir, objection)?;
+                }
+                Err(Error::failed(failure.to_string()).hint(
+                    "to replace that cluster, stop its members, and start this node again on the same data, without \
+                     --restore; to rejoin it, use its configuration, an empty data directory and --rejoin",
+                ))
             }
             NodeFailure::Removed => {
                 // Clients are told that their streams end, and turn to other nodes.

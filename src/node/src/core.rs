@@ -233,7 +233,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         }
     }
 
-    /// Records the node's counters and announces its progress to peers, at most once per `SAMPLE_INTERVAL`.
+    /// Records the node's counters and announces its applied index to peers, at most once per `SAMPLE_INTERVAL`.
     ///
     /// No timer is needed for this, because heartbeats wake the core often enough.
     fn sample(&mut self) {
@@ -244,7 +244,8 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         }
         self.sampled = now;
         let Status { applied, leader, .. } = self.sequencer.status();
-        self.links.announce_progress(applied, leader.is_some());
+        self.links.announce_applied(applied);
+        self.counters.has_leader.store(leader.is_some(), Ordering::Relaxed);
         // The wall clock may be set back.
         let at_us =
             self.samples.back().map_or_else(unix_micros, |last| last.at_us + passed.as_micros() as u64);

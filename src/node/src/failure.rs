@@ -19,7 +19,7 @@ pub enum NodeFailure {
     /// The node can restart at once, and then uses a number that is high enough.
     #[error("the cluster knows a higher incarnation of this node, so a clock is or was wrong")]
     Superseded,
-    /// The node is a sole founder with etcd's flags, but has taken the place of a member that has lost its data.
+    /// The node is a founder, but has taken the place of a member of another cluster.
     #[error("the cluster of the member at {} has this node as a member already", .0.address)]
     ClusterExists(Objection),
     /// The node is no longer a member, and never will be again.

@@ -165,7 +165,7 @@ impl<M: StateMachine> Node<M> {
         let (inbox, messages) = transport::inbox::<P::Message>(INBOX_CAPACITY);
         let (to_markers, for_markers) = mpsc::channel();
         markers.save_start().map_err(OpenError::from)?;
-        let handshake = share_handshake(handshake, counters.clone(), to_markers.clone());
+        let handshake = share_handshake(handshake, counters.clone(), quarantine.clone(), to_markers.clone());
         guarded.guard().map_err(OpenError::from)?;
         let scrubber = Scrubber::new(guarded, logger.log_reader(), clock.now());
         let mut links =

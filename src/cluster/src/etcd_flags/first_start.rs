@@ -259,7 +259,8 @@ impl EtcdFlags {
             // The members have no common time from which to derive it.
             let saved = backup.state.revision();
             return Err(Error::usage(format!(
-                "--restore needs the same bump on all members, above all earlier revisions: add --bump-revision={}",
+                "--restore needs one bump for all members, above all earlier revisions. Each member suggests another, so \
+                 give all of them this one: --bump-revision={}",
                 RevisionBump::default().restoration(Some(wall_time().0)).first_revision(saved) - saved
             )));
         }

@@ -209,10 +209,9 @@ impl<P: Wire> Links<P> {
         self.sender.send_modify(|sender| sender.advertised = advertised);
     }
 
-    /// Tells the peers the highest index that this replica has executed, and whether it knows a leader.
-    pub fn announce_progress(&self, applied: u64, has_leader: bool) {
-        self.sender.send_modify(|sender| sender.applied = applied);
-        self.shared.handshake.with(|it, _| it.on_leader(has_leader));
+    /// Tells the peers the highest index that this replica has executed.
+    pub fn announce_applied(&self, index: u64) {
+        self.sender.send_modify(|sender| sender.applied = index);
     }
 
     /// Tells the peers what this replica's consistency check reports, and whether the check has found a divergence.

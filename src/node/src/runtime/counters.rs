@@ -21,6 +21,8 @@ pub(crate) struct NodeCounters {
     pub(crate) wal_bytes: AtomicU64,
     /// The sequence number of the last log record that the node has made durable since it started.
     pub(crate) durable: AtomicU64,
+    /// Whether the node knew a leader at its last sample.
+    pub(crate) has_leader: AtomicBool,
     pub(crate) proposals: AtomicU64,
     pub(crate) applied_commands: AtomicU64,
     pub(crate) rejected: AtomicU64,

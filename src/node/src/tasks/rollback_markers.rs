@@ -71,7 +71,7 @@ pub(crate) async fn watch_incarnation<M: StateMachine>(node: Handle<M>, markers:
 pub(crate) async fn await_founding(handshake: Arc<SharedHandshake>, marker: Option<PathBuf>) {
     let founding = handshake.with(|it, _| it.founding().clone());
     if founding.is_asking() {
-        tracing::info!("has no data, and founds a cluster once its peers have shown that none exists");
+        tracing::info!("founds a cluster once its peers have shown that none exists");
     } else if let Some((reason, marker)) = founding.wait_reason().zip(marker) {
         let marker = marker.display();
         tracing::warn!(
@@ -91,14 +91,18 @@ pub(crate) async fn await_founding(handshake: Arc<SharedHandshake>, marker: Opti
 pub(crate) fn share_handshake(
     handshake: Handshake,
     counters: Arc<NodeCounters>,
+    quarantine: Arc<Quarantine>,
     alarm: Sender<ToMarkers>,
 ) -> Arc<SharedHandshake> {
-    let durable = move || Lsn(counters.durable.load(Ordering::Relaxed));
+    let progress = move || {
+        let has_leader = counters.has_leader.load(Ordering::Relaxed) && !quarantine.has_begun();
+        (Lsn(counters.durable.load(Ordering::Relaxed)), has_leader)
+    };
     let on_outdated = move |witness| {
         // An error means that the node is stopping already.
         let _ = alarm.send(ToMarkers::Outdated(witness));
     };
-    Arc::new(SharedHandshake::new(handshake, durable, on_outdated))
+    Arc::new(SharedHandshake::new(handshake, progress, on_outdated))
 }
 
 /// The file outside the data directory that holds this node's rollback marker. A marker records how far a log was

@@ -1,4 +1,4 @@
-//! Reads what version 0.2 has stored, for `cluster recover`. No other code knows the formats before the first release.
+//! Reads what version 0.2 has stored, for `cluster recover`.
 //!
 //! The files of a data directory are framed as today, with the log format 7. What differs is converted while it is read:
 //!

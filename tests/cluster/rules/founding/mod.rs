@@ -211,6 +211,11 @@ fn a_founders_marker_names_its_later_members_in_time() {
 }
 
 #[test]
+fn a_new_id_does_not_replace_a_cluster_that_has_a_quorum() {
+    Shell::new().follow(include_str!("new_id.txt"));
+}
+
+#[test]
 fn editing_the_members_begins_no_second_history() {
     Shell::new().follow(include_str!("edited.txt"));
 }

@@ -9,7 +9,8 @@
 //!    that word, because it sees all directories.
 //! 2. **Members that joined later can object.** All founders may have lost their disks, and a sole founder has nobody to
 //!    ask. Running members keep calling the node, so it listens to them for an [`OBJECTION_PERIOD`]. A founder with a
-//!    backup listens, too. It may replace a cluster that has lost its quorum, but none that works.
+//!    backup listens, too. A new cluster id may replace a cluster that has lost its quorum, so members with another id
+//!    count only if they have a leader, unless the id is [the node's own choice](Launch::EtcdFlags).
 //! 3. **The founders never change.** A node saves them with its proof, and does not start with a configuration that would
 //!    give its log other voters.
 //! 4. **An older copy needs proof, too.** A directory that is behind the node's rollback marker has forgotten promises, as
@@ -40,7 +41,7 @@ pub enum Launch {
     #[default]
     Configured,
     /// etcd's flags, which stay the same whatever has happened since. They prove nothing, and name no cluster id, so a sole
-    /// founder must also heed the members of clusters with other ids.
+    /// founder cannot tell its own cluster by the id. It heeds objections until it has peers.
     EtcdFlags,
     /// A program that starts all members, and lets a node create its data only if no member has any.
     Supervised,
@@ -87,7 +88,7 @@ pub struct FoundersChanged {
     listed: BTreeSet<NodeId>,
 }
 
-/// A member of a cluster with another id remembers an earlier node at the address of a sole founder.
+/// A member of a cluster with another id remembers an earlier node at the address of a founder.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Objection {
     /// The address of that member, as `host:port`.
@@ -279,7 +280,9 @@ impl Founding {
     /// Hears a member of another cluster, at `address`, that remembers an earlier node in this node's place. Returns whether
     /// this node must end.
     pub(super) fn on_remembered_elsewhere(&mut self, address: &str, has_leader: bool) -> bool {
-        if self.has_own_id && (has_leader || !self.is_restored) && self.objection.is_none() {
+        let is_listening = self.has_own_id || matches!(self.stage, Stage::Asking { until: Some(_), .. });
+        let is_meant_to_be_new = self.is_restored || !self.has_own_id;
+        if is_listening && (has_leader || !is_meant_to_be_new) && self.objection.is_none() {
             let has_data = self.is_restored || self.has_saved_proof();
             self.objection = Some(Objection { address: address.to_owned(), has_data });
         }

@@ -123,6 +123,18 @@ fn a_restore_gives_way_only_to_a_cluster_with_a_leader() {
     }
 }
 
+#[test]
+fn a_cluster_with_a_leader_ends_any_founder_that_has_heard_from_the_others() {
+    let mut founding = Founding::asking([NodeId(2)].into());
+    assert!(!founding.on_remembered_elsewhere("b:1", true), "the old members may be replaced one by one");
+    founding.on_unknown_to(NodeId(2), &ids(2), Time::ZERO).unwrap();
+    let mut proven = founding.clone();
+    proven.on_time(Time::ZERO + OBJECTION_PERIOD);
+    assert!(!proven.on_remembered_elsewhere("b:1", true));
+    assert!(!founding.on_remembered_elsewhere("b:1", false));
+    assert!(founding.on_remembered_elsewhere("b:1", true));
+}
+
 /// The position of every node when its directory was copied, and after its next run.
 const MONDAY: RollbackMarker =
     RollbackMarker { data_id: DataId::BOOTSTRAP, incarnation: 10, last_lsn: Lsn(50) };

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 pub struct SharedHandshake {
     handshake: Mutex<Handshake>,
     started: Instant,
-    durable: Box<dyn Fn() -> Lsn + Send + Sync>,
+    progress: Box<dyn Fn() -> (Lsn, bool) + Send + Sync>,
     on_outdated: Box<dyn Fn(NodeId) + Send + Sync>,
 }
 
@@ -30,23 +30,25 @@ impl std::fmt::Debug for SharedHandshake {
 impl SharedHandshake {
     /// Wraps `handshake` so that it can be shared.
     ///
-    /// `durable` must return the number of the last durable record in this node's log. `on_outdated` is called when a
-    /// peer reveals that this node's data is outdated, so that the node must restart. Its argument is [that peer's
-    /// id](Handshake::witness).
+    /// `progress` must return the number of the last durable record in this node's log, and whether the node knows a
+    /// leader. `on_outdated` is called when a peer reveals that this node's data is outdated, so that the node must
+    /// restart. Its argument is [that peer's id](Handshake::witness).
     pub fn new(
         handshake: Handshake,
-        durable: impl Fn() -> Lsn + Send + Sync + 'static,
+        progress: impl Fn() -> (Lsn, bool) + Send + Sync + 'static,
         on_outdated: impl Fn(NodeId) + Send + Sync + 'static,
     ) -> Self {
-        let durable = Box::new(durable);
+        let progress = Box::new(progress);
         let on_outdated = Box::new(on_outdated);
-        Self { handshake: Mutex::new(handshake), started: Instant::now(), durable, on_outdated }
+        Self { handshake: Mutex::new(handshake), started: Instant::now(), progress, on_outdated }
     }
 
     /// Locks the handshake state, and calls `work` with it and the current time.
     pub fn with<T>(&self, work: impl FnOnce(&mut Handshake, Time) -> T) -> T {
         let mut handshake = self.handshake.lock().unwrap_or_else(PoisonError::into_inner);
-        handshake.on_durable((self.durable)());
+        let (durable, has_leader) = (self.progress)();
+        handshake.on_durable(durable);
+        handshake.on_leader(has_leader);
         let before = handshake.witness();
         let now = Time::from_origin(self.started.elapsed());
         handshake.on_time(now);

@@ -234,7 +234,7 @@ fn handshake_at(address: String) -> Arc<SharedHandshake> {
         ..HandshakeSetup::default()
     };
     let handshake = Handshake::new(setup, markers);
-    Arc::new(SharedHandshake::new(handshake, || Lsn::ZERO, drop))
+    Arc::new(SharedHandshake::new(handshake, || (Lsn::ZERO, false), drop))
 }
 
 /// Serves a replica's links on this port, until the task is aborted.
