@@ -332,7 +332,8 @@ impl NodeServer {
                 }
                 Err(Error::failed(failure.to_string()).hint(
                     "to replace that cluster, stop its members, and start this node again on the same data, without \
-                     --restore; to rejoin it, use its configuration, an empty data directory and --rejoin",
+                     --restore; to rejoin it, use its configuration, an empty data directory and --rejoin, \
+                     and on PBFT then run `member recover`",
                 ))
             }
             NodeFailure::Removed => {

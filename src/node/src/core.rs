@@ -243,9 +243,8 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
             return;
         }
         self.sampled = now;
-        let Status { applied, leader, .. } = self.sequencer.status();
-        self.links.announce_applied(applied);
-        self.counters.has_leader.store(leader.is_some(), Ordering::Relaxed);
+        self.links.announce_applied(self.sequencer.status().applied);
+        self.counters.has_leader.store(self.has_leader(), Ordering::Relaxed);
         // The wall clock may be set back.
         let at_us =
             self.samples.back().map_or_else(unix_micros, |last| last.at_us + passed.as_micros() as u64);
@@ -427,6 +426,17 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         }
     }
 
+    fn hears_quorum(&self) -> bool {
+        let is_heard = |id| self.links.measure(id).is_none_or(|link| link.is_heard());
+        let heard = self.members.configuration().tally(is_heard);
+        heard.agree >= heard.needed
+    }
+
+    fn has_leader(&self) -> bool {
+        // A BFT replica keeps its view while no request waits, even if it is cut off.
+        self.replica_status().leader.is_some() && (P::FAULT_MODEL == FaultModel::Crash || self.hears_quorum())
+    }
+
     fn answer_control(&mut self, request: ControlRequest) {
         match request {
             ControlRequest::Status(reply) => {
@@ -452,6 +462,12 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
                 let members = self.members.configuration().ids();
                 let links = members.filter_map(|id| self.links.measure(id)).collect();
                 let _ = reply.send(self.transfers.complete(self.clock.now(), links));
+            }
+            ControlRequest::HearsQuorum(reply) => {
+                let _ = reply.send(self.hears_quorum());
+            }
+            ControlRequest::HasLeader(reply) => {
+                let _ = reply.send(self.has_leader());
             }
             ControlRequest::Inspect(after_us, reply) => {
                 let inspection = self.sequencer.protocol().inspect(self.clock.now());

@@ -419,6 +419,16 @@ impl<M: StateMachine> Handle<M> {
         &self.shared.parts.counters.timings
     }
 
+    /// Whether this node and the peers whose heartbeats it receives form a quorum.
+    pub async fn hears_quorum(&self) -> Result<bool, NodeError> {
+        self.ask(ControlRequest::HearsQuorum).await
+    }
+
+    /// Whether this node knows a leader that has a quorum, as far as the node can tell.
+    pub async fn has_leader(&self) -> Result<bool, NodeError> {
+        self.ask(ControlRequest::HasLeader).await
+    }
+
     /// A histogram of round-trip times for each peer.
     pub async fn round_trips(&self) -> Result<Vec<(NodeId, Arc<Histogram>)>, NodeError> {
         self.ask(ControlRequest::RoundTrips).await

@@ -36,6 +36,8 @@ pub(crate) enum ControlRequest {
     Status(oneshot::Sender<NodeStatus>),
     RoundTrips(oneshot::Sender<Vec<(NodeId, Arc<Histogram>)>>),
     Links(oneshot::Sender<Vec<LinkReport>>),
+    HearsQuorum(oneshot::Sender<bool>),
+    HasLeader(oneshot::Sender<bool>),
     /// Asks for the end of the log, and for the samples of the node's counters after the given time, in microseconds
     /// since the Unix epoch.
     Inspect(u64, oneshot::Sender<NodeInspection>),

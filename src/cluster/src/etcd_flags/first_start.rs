@@ -161,9 +161,6 @@ impl EtcdFlags {
                 }
                 self.restore(dir, founder, state, check_backup)?
             }
-            Contents::Objected(Objection { address, has_data: false }) => {
-                return self.join(dir, [address].into(), urls, credentials).await;
-            }
             Contents::Objected(Objection { address, has_data: true }) => {
                 return Err(refuse_second_cluster(dir, &address));
             }
@@ -175,6 +172,9 @@ impl EtcdFlags {
                 .hint(
                     "--restore is for one start, with an empty directory and a new --initial-cluster-token",
                 ));
+            }
+            Contents::Objected(Objection { address, has_data: false }) => {
+                return self.join(dir, [address].into(), urls, credentials).await;
             }
             Contents::Restored(cluster) => self.adopt(dir, &cluster)?,
             Contents::Node(identity) if self.is_set("force-new-cluster") => {

@@ -297,14 +297,6 @@ impl Handle {
         Ok(Leadership::of(self.id(), &status))
     }
 
-    /// Returns whether this node and the peers whose heartbeats it receives form a quorum.
-    pub(crate) async fn hears_quorum(&self) -> Result<bool, NodeError> {
-        let links = self.measurements().await?.links;
-        let heard =
-            self.configuration().tally(|id| links.iter().all(|link| link.peer != id || link.is_heard()));
-        Ok(heard.agree >= heard.needed)
-    }
-
     /// Whether auth is enabled, as of the last slot that this node has executed.
     pub(crate) fn needs_login(&self) -> bool {
         self.shared.store_status.borrow().needs_login

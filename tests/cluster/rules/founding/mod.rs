@@ -212,7 +212,9 @@ fn a_founders_marker_names_its_later_members_in_time() {
 
 #[test]
 fn a_new_id_does_not_replace_a_cluster_that_has_a_quorum() {
-    Shell::new().follow(include_str!("new_id.txt"));
+    for settings in ["PROTOCOL=raft", "PROTOCOL=pbft SIGNERS=--signed-by=old.toml"] {
+        Shell::new().follow(&format!("= {settings}\n{}", include_str!("new_id.txt")));
+    }
 }
 
 #[test]

@@ -145,8 +145,9 @@ impl Founding {
             return Err(FoundersChanged { saved: saved.clone(), listed: current });
         }
         let is_alone = saved.as_ref().unwrap_or(&current).len() == 1;
-        let has_run =
-            saved.is_some() || !markers.of.is_empty() || (is_alone && run.found.last_lsn > Lsn::ZERO);
+        // A restore can write records, too.
+        let has_run_alone = is_alone && !is_restored && run.found.last_lsn > Lsn::ZERO;
+        let has_run = saved.is_some() || !markers.of.is_empty() || has_run_alone;
         let founders = saved.unwrap_or(current);
         let stage = if has_run || !relies_on_peers {
             evidence.stage_with_data()

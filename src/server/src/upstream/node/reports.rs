@@ -6,7 +6,7 @@ use std::sync::Arc;
 use consensusctl_client::proto::Header;
 use consensusctl_client::proto::pb::etcdserverpb as pb;
 use consensusctl_coordination::{Availability, AvailabilityJudge};
-use consensusctl_core::{FaultModel, Time};
+use consensusctl_core::Time;
 use consensusctl_kv::Action;
 use consensusctl_node::NodeError;
 use consensusctl_telemetry::{AlarmReport, NodeStatus, SILENCE_TIMEOUT};
@@ -50,11 +50,7 @@ impl Reporting for NodeUpstream {
     }
 
     async fn has_leader(&self) -> bool {
-        let knows_leader = self.node.status(false).await.is_ok_and(|status| status.replica.leader.is_some());
-        // A BFT replica keeps its view while no request waits, even if it is cut off.
-        knows_leader
-            && (self.node.fault_model() == FaultModel::Crash
-                || self.node.hears_quorum().await.unwrap_or(false))
+        self.node.has_leader().await.unwrap_or(false)
     }
 
     fn observe_availability(self: Arc<Self>) -> Sampler<Availability> {
