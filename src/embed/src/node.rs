@@ -153,7 +153,8 @@ impl<M: StateMachine> Node<M> {
     }
 
     /// Waits until the node stops by itself, and returns the reason: for example a panic of the state machine, a fault of
-    /// its disk, a state that differs from that of the other members, or [`Error::Removed`].
+    /// its disk, a state that differs from that of the other members, or [`Error::Removed`]. A PBFT node that replaces
+    /// its state with that of the others in time does not stop.
     pub async fn failed(&self) -> Error {
         let mut state = self.state.clone();
         let failure = state.wait_for(Result::is_err).await.ok().and_then(|state| state.clone().err());

@@ -35,10 +35,9 @@ use consensusctl_wal::{IncarnationStart, OwnMarker, PeerMarkers};
 pub(super) const OBJECTION_PERIOD: Duration = Duration::from_secs(2);
 
 /// Where the settings of a node come from, which decides what the settings prove.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Launch {
     /// A configuration, which may be a copy from before the cluster ran. It proves nothing.
-    #[default]
     Configured,
     /// etcd's flags, which stay the same whatever has happened since. They prove nothing, and name no cluster id, so a sole
     /// founder cannot tell its own cluster by the id. It heeds objections until it has peers.
@@ -97,32 +96,47 @@ pub struct Objection {
     pub has_data: bool,
 }
 
-/// How far a node has come with the proof that it has forgotten no promise. The default is a node that needs none.
-#[derive(Clone, Debug, Default)]
+/// How far a node has come with the proof that it has forgotten no promise.
+#[derive(Clone, Debug)]
 pub struct Founding {
     /// Empty if the node is no founder, or is one that has lost its data.
     founders: BTreeSet<NodeId>,
-    /// Whether the node's proofs rest on the word of its peers, which a supervisor replaces.
-    relies_on_peers: bool,
+    launch: Launch,
     /// Whether other voters are needed for any decision of the node.
     has_other_voters: bool,
-    /// Whether the node has chosen the id of its cluster itself.
-    has_own_id: bool,
     is_restored: bool,
     stage: Stage,
     objection: Option<Objection>,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 enum Stage {
     /// The node waits for these founders, and then for the end of the period for objections.
-    Asking { awaited: BTreeSet<NodeId>, until: Option<Time> },
+    Asking {
+        awaited: BTreeSet<NodeId>,
+        until: Option<Time>,
+    },
     /// The node has its proof, but has not saved it.
     Saving,
     /// The data directory is behind the node's marker. The node has its proof once it waits for no more witnesses.
-    OlderCopy { awaited: BTreeSet<NodeId> },
-    #[default]
+    OlderCopy {
+        awaited: BTreeSet<NodeId>,
+    },
     Proven,
+}
+
+impl Default for Founding {
+    /// A node that needs no proof.
+    fn default() -> Self {
+        Self {
+            founders: BTreeSet::new(),
+            launch: Launch::Supervised,
+            has_other_voters: false,
+            is_restored: false,
+            stage: Stage::Proven,
+            objection: None,
+        }
+    }
 }
 
 impl Founding {
@@ -130,10 +144,9 @@ impl Founding {
     pub(super) fn decide(evidence: &Evidence<'_>) -> Result<Self, FoundersChanged> {
         let Evidence { me, launch, members, run, is_restored, markers, .. } = *evidence;
         let has_other_voters = members.ids().any(|id| id != me && members.is_voter(id));
-        let relies_on_peers = launch != Launch::Supervised;
         if run.found.data_id != DataId::BOOTSTRAP {
             let stage = evidence.stage_with_data();
-            return Ok(Self { relies_on_peers, has_other_voters, stage, ..Self::default() });
+            return Ok(Self { launch, has_other_voters, stage, ..Self::default() });
         }
         // The members come from the settings until the log or a snapshot names them.
         let current: BTreeSet<NodeId> = members.ids().collect();
@@ -149,21 +162,12 @@ impl Founding {
         let has_run_alone = is_alone && !is_restored && run.found.last_lsn > Lsn::ZERO;
         let has_run = saved.is_some() || !markers.of.is_empty() || has_run_alone;
         let founders = saved.unwrap_or(current);
-        let stage = if has_run || !relies_on_peers {
+        let stage = if has_run || launch == Launch::Supervised {
             evidence.stage_with_data()
         } else {
             Stage::Asking { awaited: &founders - &BTreeSet::from([me]), until: None }
         };
-        let has_own_id = launch == Launch::EtcdFlags && is_alone;
-        Ok(Self {
-            founders,
-            relies_on_peers,
-            has_other_voters,
-            has_own_id,
-            is_restored,
-            stage,
-            objection: None,
-        })
+        Ok(Self { founders, launch, has_other_voters, is_restored, stage, objection: None })
     }
 
     /// Whether the node still lacks the proof that its cluster is new.
@@ -224,12 +228,12 @@ impl Founding {
     /// Whether the node must store a peer's marker before their first link: after a lost disk, either may need the other's
     /// word.
     pub(super) fn relies_on_peers(&self) -> bool {
-        self.relies_on_peers
+        self.launch != Launch::Supervised
     }
 
     /// Whether other founders have confirmed that this node is new.
     pub(super) fn has_consent(&self) -> bool {
-        self.founders.len() > 1 && self.relies_on_peers && !self.is_asking()
+        self.founders.len() > 1 && self.relies_on_peers() && !self.is_asking()
     }
 
     /// Lets the period for objections begin and end. It begins with the last answer, so that all founders finish together.
@@ -281,8 +285,9 @@ impl Founding {
     /// Hears a member of another cluster, at `address`, that remembers an earlier node in this node's place. Returns whether
     /// this node must end.
     pub(super) fn on_remembered_elsewhere(&mut self, address: &str, has_leader: bool) -> bool {
-        let is_listening = self.has_own_id || matches!(self.stage, Stage::Asking { until: Some(_), .. });
-        let is_meant_to_be_new = self.is_restored || !self.has_own_id;
+        let has_own_id = self.launch == Launch::EtcdFlags && self.founders.len() == 1;
+        let is_listening = has_own_id || matches!(self.stage, Stage::Asking { until: Some(_), .. });
+        let is_meant_to_be_new = self.is_restored || !has_own_id;
         if is_listening && (has_leader || !is_meant_to_be_new) && self.objection.is_none() {
             let has_data = self.is_restored || self.has_saved_proof();
             self.objection = Some(Objection { address: address.to_owned(), has_data });

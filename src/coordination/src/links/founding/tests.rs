@@ -11,7 +11,7 @@ impl Founding {
     pub(crate) fn asking(other_founders: BTreeSet<NodeId>) -> Self {
         let founders = &other_founders | &BTreeSet::from([NodeId(1)]);
         let stage = Stage::Asking { awaited: other_founders, until: None };
-        Self { founders, relies_on_peers: true, has_other_voters: true, stage, ..Self::default() }
+        Self { founders, launch: Launch::Configured, has_other_voters: true, stage, ..Self::default() }
     }
 }
 
