@@ -2,7 +2,10 @@
 
 #![expect(clippy::unwrap_used, reason = "these are tests")]
 
+use std::collections::BTreeMap;
+use std::fs;
 use std::net::TcpListener;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -129,6 +132,19 @@ impl Site {
     }
 }
 
+/// The contents of all files below `dir`, except for the count of starts.
+fn files_in(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut files = BTreeMap::new();
+    for path in fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
+        if path.is_dir() {
+            files.extend(files_in(&path));
+        } else if !path.ends_with("boots") {
+            files.insert(path.clone(), fs::read(path).unwrap());
+        }
+    }
+    files
+}
+
 async fn a_changed_program_is_refused<Old, New>(what: &str)
 where
     Old: StateMachine<Command = u64, Query = (), Reply = u64>,
@@ -143,9 +159,15 @@ where
         let last = nodes.pop().unwrap();
         assert_eq!(last.query(&()).await.unwrap(), 1000);
         last.stop().await;
+        let dir = site.dir.path().join(size.to_string());
+        let before = files_in(&dir);
         let Err(error) = site.open::<New>(size).await else {
             panic!("{protocol:?} starts with another program")
         };
+        let after = files_in(&dir);
+        let paths = before.keys().chain(after.keys());
+        let changed: Vec<_> = paths.filter(|path| before.get(*path) != after.get(*path)).collect();
+        assert!(changed.is_empty(), "{protocol:?}: {changed:?}");
         assert!(error.to_string().contains(what), "{protocol:?}: {error}");
         assert_eq!(site.open::<Old>(size).await.unwrap().query(&()).await.unwrap(), 1000);
     }
