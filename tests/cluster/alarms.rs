@@ -189,6 +189,9 @@ fn two_nodes_that_differ_serve_no_clients_until_the_third_decides() {
         eventually("the node notices the difference", || log().find("the node serves no clients"));
         let answer = read(id);
         assert_ne!(answer.code, 0, "node {id}: {answer:#?}");
+        let file = lab.dir.path().join("wrong.backup");
+        let saved = lab.run(&["backup", "save", file.to_str().unwrap(), "--from", &id.to_string()]);
+        saved.fails(1, "error: …this node gives no snapshot: …");
     }
 
     lab.run(&["cluster", "restart", "2"]);

@@ -46,6 +46,10 @@ pub(super) async fn send(
     permit: Share,
     wanted: Option<Digest>,
 ) -> Result<SnapshotResponses, Status> {
+    // A caller checks the state that it names. After a fault in the files, memory may hold the last copy.
+    if let Some(divergence) = node.divergence().filter(|_| wanted.is_none() && !node.is_quarantined()) {
+        return Err(Status::unavailable(format!("this node gives no snapshot: {divergence}")));
+    }
     let mut store = node.store().await.map_err(node_error)?;
     let frozen = wanted.map(|digest| {
         let missing = || Status::not_found(format!("this node does not have the state {digest}"));

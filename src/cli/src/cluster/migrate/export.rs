@@ -4,10 +4,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use consensusctl_client::{Client, Consistency, Error, Options};
+use consensusctl_client::{Client, Consistency, Error};
 use consensusctl_cluster::{Access, Connector};
 use consensusctl_core::text::counted;
 use consensusctl_kv::{AuthOp, AuthResult, KeyValue, KvError, LeaseOp, PutRequest};
+use consensusctl_telemetry::TlsProblem;
 use indicatif::ProgressBar;
 
 use super::{Contents, Side, count_all};
@@ -25,6 +26,9 @@ revisions, so stop all clients first, and start them afresh: see docs/how-to/etc
 
 /// How long etcd has to answer a caller without a certificate.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How often such a caller tries. With TLS 1.3, the end of the connection can overtake the reason for it.
+const PROBES: usize = 10;
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -108,22 +112,34 @@ async fn refuse_open_copy(context: &mut CliContext<'_>, args: &ExportArgs, sourc
         return Err(CliError::failed("the cluster has auth enabled, but etcd has not; nothing was exported")
             .hint("run `etcdctl user add root` and `etcdctl auth enable`, and pass --to-user root"));
     }
-    if context.demands_certificates()? && admits_strangers(args).await? {
-        return Err(CliError::failed(
-            "the cluster is used with client certificates, but etcd lets anyone in; nothing was exported",
-        )
-        .hint("start etcd with --client-cert-auth, and pass --to-cert; or enable auth in etcd, and pass --to-user"));
+    if !context.demands_certificates()? {
+        return Ok(());
+    }
+    for address in &args.to_etcd {
+        if !refuses_strangers(args, address).await? {
+            return Err(CliError::failed(format!(
+                "the cluster is used with client certificates, but {address} has not asked for one; nothing was exported"
+            ))
+            .hint("start etcd with --client-cert-auth, and pass --to-cert; or enable auth in etcd, and pass --to-user"));
+        }
     }
     Ok(())
 }
 
-/// Whether any endpoint of etcd answers a caller without a certificate.
-async fn admits_strangers(args: &ExportArgs) -> CliResult<bool> {
-    let (Some(ca), Some(_)) = (&args.to_cacert, &args.to_cert) else { return Ok(true) };
-    let stranger = Connector::to_any_node(args.to_etcd.clone(), Access::with_pair(ca, None)?);
-    let options = Options { timeout: PROBE_TIMEOUT, sessions: false, ..Options::default() };
-    let Ok(client) = stranger.connect(options).await else { return Ok(false) };
-    Ok(client.get(count_all(0), Consistency::Serializable).await.is_ok())
+/// Whether the etcd at `address` refuses a caller for lacking a certificate. Silence proves nothing.
+async fn refuses_strangers(args: &ExportArgs, address: &str) -> CliResult<bool> {
+    let (Some(ca), Some(_)) = (&args.to_cacert, &args.to_cert) else { return Ok(false) };
+    let stranger = Access::with_pair(ca, None)?.control_client(address)?.with_timeout(PROBE_TIMEOUT);
+    for _ in 0..PROBES {
+        // Any call will do, because the refusal is a TLS alert. Which one depends on the versions of TLS and of Go.
+        let failure = stranger.diagnosed_status(true).await.err();
+        if let Some(TlsProblem::OwnRejected | TlsProblem::Protocol { .. }) =
+            failure.and_then(|failure| failure.tls)
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 fn put_of(KeyValue { key, value, lease, .. }: &KeyValue) -> PutRequest {
