@@ -10,7 +10,7 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::encoding::{Checks, decode, decode_call, encode, encode_reply, write_for_comparison};
+use crate::encoding::{Checks, decode, decode_call, encode, encode_reply};
 
 /// The size limit of an encoded command or query, in bytes.
 pub const MAX_COMMAND_BYTES: usize = 1 << 20;
@@ -137,8 +137,6 @@ pub(crate) trait AnyMachine: Any + Send + Sync {
     fn query_encoded(&self, query: &[u8], checks: Checks) -> Result<Bytes, NoReply>;
     /// Fails if the state does not read back, or if nodes could not compare it by its bytes.
     fn encode_state(&self) -> Result<Bytes, String>;
-    /// See [`write_for_comparison`].
-    fn compared_state(&self) -> Result<Bytes, String>;
     fn duplicate(&self) -> Box<dyn AnyMachine>;
 }
 
@@ -163,10 +161,6 @@ impl<M: StateMachine> AnyMachine for M {
             }
             Err(why) => Err(format!("the state does not read back as it was written: {why}")),
         }
-    }
-
-    fn compared_state(&self) -> Result<Bytes, String> {
-        write_for_comparison(self)
     }
 
     fn duplicate(&self) -> Box<dyn AnyMachine> {

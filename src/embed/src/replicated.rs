@@ -270,8 +270,7 @@ impl core::StateMachine for Replicated {
 
     /// Leaves out the client table, in which PBFT stores the replies to queries. PBFT's checkpoints cover that table.
     fn compared_digest(state: &mut State<Self>) -> Digest {
-        let bytes = state.machine.machine.compared_state().unwrap_or_else(|why| panic!("{why}"));
-        let machine = Image { version: state.machine.active_version, state: bytes };
+        let machine = state.machine.image();
         State { applied: state.applied, clients: ClientTable::default(), machine }.digest()
     }
 

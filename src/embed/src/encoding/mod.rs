@@ -64,13 +64,6 @@ pub(crate) fn encode<T: Serialize + DeserializeOwned>(value: &T) -> Result<Encod
         .or_else(|_| encode_as(value, HUMAN_READABLE))
 }
 
-/// Writes a value only to compare it, and so saves the reading back, which is most of the work of [`encode`].
-/// Equal values get equal bytes if they have a [canonical](Encoded::is_canonical) encoding.
-pub(crate) fn write_for_comparison<T: Serialize + DeserializeOwned>(value: &T) -> Result<Bytes, String> {
-    let (written, _) = write_in_order(value, COMPACT).or_else(|_| write_in_order(value, HUMAN_READABLE))?;
-    Ok(written.bytes.into())
-}
-
 /// Encodes a command or a query.
 pub(crate) fn encode_call<T: Serialize + DeserializeOwned>(call: &T) -> Result<Bytes, String> {
     let bytes = encode(call)?.bytes;
@@ -92,25 +85,18 @@ pub(crate) fn encode_reply<T: Serialize + DeserializeOwned>(
     }
 }
 
-/// Writes a value, and returns the order that it has chosen for flattened maps.
-fn write_in_order<T: Serialize + DeserializeOwned>(
-    value: &T,
-    form: Form,
-) -> Result<(Written, Flattened), String> {
-    let sorted = write(value, form.writer, Flattened::Sorted)?;
-    if sorted.has_sorted_flattened {
+fn encode_as<T: Serialize + DeserializeOwned>(value: &T, form: Form) -> Result<Encoded, String> {
+    let mut written = write(value, form.writer, Flattened::Sorted)?;
+    let mut order = Flattened::Sorted;
+    if written.has_sorted_flattened {
         // serde hides the type of a flattened map. If that type keeps its order, the order is part of the value.
         let as_given = write(value, form.writer, Flattened::AsGiven)?;
         let keeps_order = |_| read_back::<T>(&as_given, form, Flattened::AsGiven).as_ref() == Ok(&as_given);
         if (0..ORDER_ROUNDS).all(keeps_order) {
-            return Ok((as_given, Flattened::AsGiven));
+            written = as_given;
+            order = Flattened::AsGiven;
         }
     }
-    Ok((sorted, Flattened::Sorted))
-}
-
-fn encode_as<T: Serialize + DeserializeOwned>(value: &T, form: Form) -> Result<Encoded, String> {
-    let (mut written, order) = write_in_order(value, form)?;
     check_depth(&written.bytes, MAX_DEPTH)?;
     let value_read = read::<T>(&written.bytes, form.reader)?;
     let copy = write(&value_read, form.writer, order)?;

@@ -259,7 +259,6 @@ fn equal_hash_maps_have_equal_bytes_in_every_shape() {
             assert!(first.is_canonical);
             for _ in 0..8 {
                 assert_eq!(encode(&shape(groups(count))).unwrap().bytes, first.bytes);
-                assert_eq!(write_for_comparison(&shape(groups(count))).unwrap(), first.bytes);
             }
             assert_reads_back(&shape(groups(count)));
         }
@@ -310,7 +309,6 @@ fn a_value_without_hash_maps_has_the_bytes_of_plain_messagepack() {
     fn check<T: Value, V: Clone>(shape: impl Fn(V) -> T, _: impl Fn(V) -> T, value: &V) {
         let value = shape(value.clone());
         assert_eq!(encode(&value).unwrap().bytes, rmp_serde::to_vec_named(&value).unwrap());
-        assert_eq!(write_for_comparison(&value).unwrap(), rmp_serde::to_vec_named(&value).unwrap());
         assert_reads_back(&value);
     }
     let inserted = Ordered(vec![("b".to_owned(), 1), ("a".to_owned(), 2)]);
