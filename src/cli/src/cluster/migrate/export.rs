@@ -129,7 +129,8 @@ async fn refuse_open_copy(context: &mut CliContext<'_>, args: &ExportArgs, sourc
 /// Whether the etcd at `address` refuses a caller for lacking a certificate. Silence proves nothing.
 async fn refuses_strangers(args: &ExportArgs, address: &str) -> CliResult<bool> {
     let (Some(ca), Some(_)) = (&args.to_cacert, &args.to_cert) else { return Ok(false) };
-    let stranger = Access::with_pair(ca, None)?.control_client(address)?.with_timeout(PROBE_TIMEOUT);
+    let stranger = Access::with_pair(ca, None)?.control_client(address);
+    let stranger = stranger.map_err(|error| CliError::usage(error.to_string()))?.with_timeout(PROBE_TIMEOUT);
     for _ in 0..PROBES {
         // Any call will do, because the refusal is a TLS alert. Which one depends on the versions of TLS and of Go.
         let failure = stranger.diagnosed_status(true).await.err();
