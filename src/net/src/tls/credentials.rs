@@ -82,7 +82,7 @@ impl CredentialFiles {
 
 /// The TLS settings of a listening port: its keys and certificates, and which callers it trusts.
 #[derive(Clone)]
-pub struct ServerTls(watch::Sender<AcceptSettings>);
+pub struct ServerTls(watch::Sender<Arc<AcceptSettings>>);
 
 struct AcceptSettings {
     /// The TLS configuration for each kind of port.
@@ -179,27 +179,33 @@ impl ServerTls {
     /// [`RevocationSync`].
     pub(super) async fn wait_for_revocations(&self, chain: &[CertificateDer<'_>], presenter: &Presenter) {
         let sync_of = |settings: &AcceptSettings| settings.trust.as_ref().map(|trust| trust.policy.sync);
-        if !sync_of(&self.0.borrow()).is_some_and(|sync| sync.delays(None)) {
+        if !sync_of(&self.settings()).is_some_and(|sync| sync.delays(None)) {
             return;
         }
         let Ok(Some(holder)) = self.identify(chain, presenter) else { return };
-        let is_complete =
-            |settings: &AcceptSettings| !sync_of(settings).is_some_and(|sync| sync.delays(holder.subject));
+        let is_complete = |settings: &Arc<AcceptSettings>| {
+            !sync_of(settings).is_some_and(|sync| sync.delays(holder.subject))
+        };
         // This cannot fail, because `self` is a sender.
         let _ = self.0.subscribe().wait_for(is_complete).await;
     }
 
+    /// Holds no lock: a second read under the lock of a first would wait forever behind a writer.
+    fn settings(&self) -> Arc<AcceptSettings> {
+        Arc::clone(&self.0.borrow())
+    }
+
     fn trust(&self) -> Option<Arc<Trust>> {
-        self.0.borrow().trust.clone()
+        self.settings().trust.clone()
     }
 
     /// Whether the port asks callers for a certificate.
     pub fn checks_callers(&self) -> bool {
-        self.0.borrow().trust.is_some()
+        self.settings().trust.is_some()
     }
 
     pub(super) fn config(&self, roles: Roles) -> Arc<ServerConfig> {
-        let settings = self.0.borrow();
+        let settings = self.settings();
         let found = settings.configs.iter().find(|(of, _)| *of == roles);
         Arc::clone(&found.expect("each kind of port has a configuration").1)
     }
@@ -239,7 +245,7 @@ pub(super) struct Admitted {
     chain: Arc<[CertificateDer<'static>]>,
     presenter: Presenter,
     tls: ServerTls,
-    changes: watch::Receiver<AcceptSettings>,
+    changes: watch::Receiver<Arc<AcceptSettings>>,
 }
 
 impl fmt::Debug for Admitted {
@@ -351,7 +357,7 @@ impl Credentials {
     }
 
     fn replace_policy(&self, policy: TrustPolicy) -> Result<(), InvalidCredentials> {
-        let keys = self.server.0.borrow().keys.clone();
+        let keys = self.server.settings().keys.clone();
         self.server.0.send_replace(AcceptSettings::new(keys, Some(Trust::new(policy)?))?);
         Ok(())
     }
@@ -380,7 +386,7 @@ impl Credentials {
     /// Returns the remaining time and the total validity period of the certificate that expires first, among the node's
     /// own certificates and its CAs.
     pub fn time_left(&self) -> (Duration, Duration) {
-        let settings = self.server.0.borrow();
+        let settings = self.server.settings();
         settings
             .presented
             .iter()
@@ -393,7 +399,7 @@ impl Credentials {
     /// Returns the individually revoked serial numbers, and a summary of the revocation lists. The summary has the Unix
     /// time of the latest revocation, and the number of revocations.
     pub fn revoked(&self) -> (Vec<String>, (i64, usize)) {
-        self.server.0.borrow().trust.as_ref().map_or_default(|trust| trust.revoked())
+        self.server.settings().trust.as_ref().map_or_default(|trust| trust.revoked())
     }
 
     /// What the node tells its peers and gateways about revoked certificates.
@@ -403,7 +409,7 @@ impl Credentials {
 
     /// Returns the first problem with the node's certificate revocation lists, if there is one.
     pub fn list_problem(&self) -> Option<ListProblem> {
-        let settings = self.server.0.borrow();
+        let settings = self.server.settings();
         settings.trust.as_ref()?.list_problem(&settings.presented)
     }
 
@@ -426,7 +432,7 @@ impl Credentials {
         endpoint: Endpoint,
     ) -> Result<(Endpoint, impl Future<Output = ()> + use<>), tonic::transport::Error> {
         let config = ClientTlsConfig::new()
-            .identity(self.server.0.borrow().identity.clone())
+            .identity(self.server.settings().identity.clone())
             .domain_name(self.member_proof().server_name(self.subject, id))
             .timeout(HANDSHAKE_TIMEOUT);
         let callee = Presenter::Callee { id, host: endpoint.uri().host().unwrap_or_default().to_owned() };
@@ -436,7 +442,7 @@ impl Credentials {
 }
 
 impl AcceptSettings {
-    fn of(subject: Subject, files: &CredentialFiles) -> Result<Self, InvalidCredentials> {
+    fn of(subject: Subject, files: &CredentialFiles) -> Result<Arc<Self>, InvalidCredentials> {
         let trust = Trust::new(files.policy.clone())?;
         if files.policy.member_proof == MemberProof::OwnCertificate {
             let own = certified_key(&files.member)?;
@@ -456,7 +462,7 @@ impl AcceptSettings {
         )
     }
 
-    fn new(files: OwnFiles, trust: Option<Trust>) -> Result<Self, InvalidCredentials> {
+    fn new(files: OwnFiles, trust: Option<Trust>) -> Result<Arc<Self>, InvalidCredentials> {
         let keys = Arc::new(OwnKeys {
             member: certified_key(&files.member)?,
             server: certified_key(&files.server)?,
@@ -484,7 +490,7 @@ impl AcceptSettings {
             config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).to_vec();
             Ok::<_, rustls::Error>((roles, Arc::new(config)))
         };
-        Ok(Self {
+        Ok(Arc::new(Self {
             configs: vec![
                 config(Roles::All)?,
                 config(Roles::WithoutMembers)?,
@@ -494,7 +500,7 @@ impl AcceptSettings {
             identity: Identity::from_pem(&*files.caller, &*files.caller),
             keys: files,
             presented,
-        })
+        }))
     }
 }
 

@@ -211,3 +211,23 @@ fn no_revocation_list_in_a_file_is_overlooked() {
     assert_eq!(count(format!("{list}  {list}")), Some(2));
     assert_eq!(count(format!("{}{list}", &list[1..])), None);
 }
+
+/// A starting node does both at once.
+#[test]
+fn a_node_calls_its_peers_while_it_learns_revocations() {
+    let calling_node = credentials(&CertificateAuthority::generate().unwrap(), 1);
+    let learning_node = calling_node.clone();
+    let (finish, finished) = std::sync::mpsc::channel();
+    let learning = std::thread::spawn(move || {
+        for sync in [RevocationSync::NoQuorum, RevocationSync::Complete].into_iter().cycle().take(5000) {
+            learning_node.share_revocations(&Revocations::default(), sync);
+        }
+    });
+    std::thread::spawn(move || {
+        while !learning.is_finished() {
+            let _ = calling_node.to_node(NodeId(2), Endpoint::from_static("https://127.0.0.1:1"));
+        }
+        finish.send(learning.join().is_ok())
+    });
+    assert_eq!(finished.recv_timeout(std::time::Duration::from_mins(1)), Ok(true));
+}
