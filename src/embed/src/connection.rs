@@ -218,6 +218,7 @@ impl Voting {
             retry: RETRY_INTERVAL,
             request_timeout: CALL_TIMEOUT,
             max_command_bytes: MAX_COMMAND_BYTES + ENVELOPE_BYTES,
+            work_of: |_| 0,
         };
         let votes = FaultModel::Byzantine.max_byzantine(cluster.members.len()) + 1;
         let quorum = QuorumCalls::new(Time::ZERO, setup, votes, Bytes::new(), |setup| {

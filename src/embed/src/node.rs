@@ -32,7 +32,7 @@ use crate::error::{CallError, Error};
 use crate::files::{self, Identity, Protocol};
 use crate::machine::StateMachine;
 use crate::replicated::{Call, Command, Replicated};
-use crate::service::Service;
+use crate::service::{Service, admit};
 
 const INCOMING: &str = "incoming.json";
 const INVITATION: &str = "invitation.json";
@@ -175,7 +175,7 @@ impl<M: StateMachine> Node<M> {
             Some(divergence) => {
                 Err(CallError::NotExecuted(format!("the node serves no calls: {divergence}")))
             }
-            None => Ok(handle),
+            None => admit(&handle).map(|()| handle),
         }
     }
 }

@@ -15,6 +15,17 @@ use crate::replicated::{Command, Outcome, Replicated};
 /// The room for what a request has in addition to the user's call, in bytes.
 pub(crate) const ENVELOPE_BYTES: usize = 64;
 
+/// How many calls a node may have in progress, from its own program and from clients together.
+const MAX_CALLS: usize = 16_384;
+
+/// Refuses a call at once if the node has too many. Calls whose callers have given up count until the node has finished them.
+pub(crate) fn admit(node: &Handle<Replicated>) -> Result<(), CallError> {
+    if node.pending() < MAX_CALLS {
+        return Ok(());
+    }
+    Err(CallError::NotExecuted("too many calls are in progress".to_owned()))
+}
+
 pub(crate) struct Service {
     node: Handle<Replicated>,
 }
@@ -63,6 +74,7 @@ impl Service {
         if !self.node.configuration().is_voter(id) {
             return Err(CallError::NotExecuted(format!("node {id} is not known to vote")));
         }
+        admit(&self.node)?;
         let answer = match command {
             Command::Query(query) => self.node.read(Some(query)).await?,
             command => self.node.execute(&command).await?,

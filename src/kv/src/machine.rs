@@ -11,7 +11,7 @@ use consensusctl_core::{
 use crate::mvcc::bucket::BucketSlot;
 use crate::snapshot::restore::Restore;
 use crate::snapshot::{FORMAT, StoreSnapshot};
-use crate::work::{UNCOUNTED, count_request, may_be_slow};
+use crate::work::{UNCOUNTED, count_request, expensive_work};
 use crate::{LeaseOp, Op, Payload, Read, Reply, Response, Store};
 
 /// For how many slots a snapshot that is pinned for a download stays in memory, unless it is replaced earlier.
@@ -87,9 +87,9 @@ impl StateMachine for Store {
         !read.op.reads_one_key() && !read.op.only_counts() && !shows_one_lease
     }
 
-    fn is_slow_command(store: Option<&Self>, bytes: &Bytes) -> bool {
+    fn work_of(store: Option<&Self>, bytes: &Bytes) -> usize {
         let Ok(Payload::Client(credential, command)) = Payload::from_bytes(bytes.clone()) else {
-            return false;
+            return 0;
         };
         // The count is made in the sender's name, so that a delay does not reveal the size of a forbidden range.
         let keys = store.and_then(|store| {
@@ -97,7 +97,7 @@ impl StateMachine for Store {
             let Ok(Response::Range(range)) = store.query(&count) else { return None };
             usize::try_from(range.count).ok()
         });
-        may_be_slow(&command.op, keys.unwrap_or(UNCOUNTED))
+        expensive_work(&command.op, keys.unwrap_or(UNCOUNTED)).unwrap_or(0)
     }
 
     fn has_background_work(&self) -> bool {

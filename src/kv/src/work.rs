@@ -8,6 +8,7 @@
 //! has to wait can therefore have its keys [counted](count_request), and is then weighed again.
 
 use bytes::Bytes;
+use consensusctl_core::machine::MAX_WORK;
 
 use crate::{
     Compare, CompareTarget, DeleteRangeRequest, LeaseOp, Op, PutRequest, RangeRequest, SortTarget, TxnOp,
@@ -30,7 +31,7 @@ const INDEX_UNITS: usize = 8;
 const STEP_UNITS: usize = 32;
 
 /// The weight of a pass over a large range of keys, or over all leases.
-pub const SCAN_UNITS: usize = 1024;
+pub const SCAN_UNITS: usize = MAX_WORK / 4;
 
 /// The weight of rewriting much of the store in a way that a caller can repeat at will.
 ///
@@ -62,11 +63,6 @@ pub fn expensive_work(op: &Op, keys: usize) -> Option<usize> {
         Op::OpenSession | Op::Alarm(_) | Op::Configure(_) => 1,
     };
     (units > MAX_CHEAP_UNITS).then_some(units)
-}
-
-/// Whether `op` may take about as long as a pass over a large range, if none of its ranges has more than `keys` keys.
-pub(crate) fn may_be_slow(op: &Op, keys: usize) -> bool {
-    expensive_work(op, keys).is_some_and(|units| units >= SCAN_UNITS / 2)
 }
 
 /// A cheap read that counts the keys of all ranges in `op`, and the keys between those ranges; `None` if no count would

@@ -27,8 +27,8 @@ const REPLY_BYTES_PER_TURN: usize = 16 << 20;
 /// Without a limit, a client thread that waits for the waiting thread would cause a deadlock.
 const MAX_TURN_WAIT: Duration = Duration::from_secs(5);
 
-/// Collects calls, and passes them to the core task in batches. The queue is bounded only by the node's limit on
-/// requests in progress.
+/// Collects calls, and passes them to the core task in batches. The queue is bounded only by the admission
+/// of the node's server.
 #[derive(Debug)]
 pub(crate) struct Batcher<M: StateMachine> {
     core: UnboundedSender<CoreRequest<M>>,
@@ -113,15 +113,13 @@ mod tests {
     use consensusctl_core::ReadId;
     use consensusctl_engine::ClientCall;
     use consensusctl_kv::{Op, Store};
-    use tokio::sync::Semaphore;
 
     use super::*;
 
     #[test]
     fn all_calls_arrive_in_order_and_in_limited_batches() {
-        let permits = Arc::new(Semaphore::new(10 * MAX_BATCH));
-        let call = move |number: usize| {
-            let (reply, _answer) = Responder::admit(&permits, &Arc::default()).unwrap();
+        let call = |number: usize| {
+            let (reply, _answer) = Responder::new(&Arc::default(), None);
             ClientCall::Read(ReadId(number as u64), Op::OpenSession.into(), reply)
         };
         let numbers_of = |request| {

@@ -279,6 +279,9 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         }
         self.push_messages(batch);
         let controls = self.push_requests(batch);
+        for Received { from, id, message } in self.work_share.release(self.clock.now()) {
+            self.batch_loop.push_message(from, message, id);
+        }
         self.weigh_requests();
         loop {
             let now = self.clock.now();
@@ -290,21 +293,18 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         }
     }
 
-    /// Passes the messages of a batch to the core loop. Slow requests wait until their origin has its turn.
+    /// Passes the messages of a batch to the core loop. Expensive requests wait until their origin has its turn.
     fn push_messages(&mut self, batch: &mut InputBatch<P, M>) {
         let now = self.clock.now();
         for received in batch.messages.drain(..) {
             let commands = P::requested_commands(received.from, received.message.get());
-            if let Some(Received { from, id, message }) = self.work_share.offer(now, &commands, received) {
+            if let Some(Received { from, id, message }) = self.work_share.offer(now, commands, received) {
                 self.batch_loop.push_message(from, message, id);
             }
         }
-        for Received { from, id, message } in self.work_share.release(now) {
-            self.batch_loop.push_message(from, message, id);
-        }
     }
 
-    /// Asks the apply thread which of the requests that wait for their turn are quick in its state.
+    /// Asks the apply thread how much work the requests that wait for their turn have in its state.
     fn weigh_requests(&mut self) {
         let waiting = self.work_share.begin_weighing();
         if waiting.is_empty() {
@@ -312,11 +312,12 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         }
         let core = self.requests.clone();
         let weigh = move |state: &State<M>| {
-            let is_slow = |command| M::is_slow_command(Some(state), command);
-            let quick = waiting.iter().filter(|(_, commands)| !commands.iter().any(is_slow));
+            let work_of = |command| M::work_of(Some(state), command);
+            let weights =
+                waiting.iter().map(|(key, commands)| (*key, commands.iter().map(work_of).collect()));
             if let Some(core) = core.upgrade() {
                 // The node may be stopping.
-                let _ = core.send(CoreRequest::QuickRequests(quick.map(|(key, _)| *key).collect()));
+                let _ = core.send(CoreRequest::Weights(weights.collect()));
             }
         };
         // If the apply thread has ended, it has logged why.
@@ -343,8 +344,10 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
                 CoreRequest::TransferLeadership(to) => {
                     self.batch_loop.push_instruction(Input::TransferLeadership(to));
                 }
-                CoreRequest::QuickRequests(keys) => {
-                    for Received { from, id, message } in self.work_share.on_weighed(keys) {
+                CoreRequest::Weights(weights) => {
+                    for Received { from, id, message } in
+                        self.work_share.on_weighed(self.clock.now(), weights)
+                    {
                         self.batch_loop.push_message(from, message, id);
                     }
                 }
@@ -393,9 +396,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
                         reply.send(Err(refusal.clone().into()));
                     }
                 }
-                CoreRequest::ShortenLog
-                | CoreRequest::TransferLeadership(_)
-                | CoreRequest::QuickRequests(_) => {}
+                CoreRequest::ShortenLog | CoreRequest::TransferLeadership(_) | CoreRequest::Weights(_) => {}
                 CoreRequest::Control(request) => self.answer_control(request),
             }
         }

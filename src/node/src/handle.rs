@@ -22,7 +22,7 @@ use consensusctl_telemetry::{
     Recorded, Recorder, StorageFault,
 };
 use consensusctl_wal::{DiskFault, DiskFaults, bytes_on_disk};
-use tokio::sync::{Semaphore, mpsc as async_mpsc, oneshot, watch};
+use tokio::sync::{mpsc as async_mpsc, oneshot, watch};
 
 use crate::batches::Batcher;
 use crate::config::{Member, NodeConfig, version};
@@ -33,9 +33,6 @@ use crate::runtime::clock::{Clock, wall_time};
 use crate::runtime::consistency::Consistency;
 use crate::runtime::counters::{NodeCounters, Timings, free_bytes, total_bytes};
 use crate::runtime::quarantine::Quarantine;
-
-/// How many requests a node may have in progress. Further requests are refused immediately instead of queued.
-pub(crate) const MAX_REQUESTS: usize = 16_384;
 
 /// The extra time that a handle waits for a read, beyond the longest time that the protocol may take.
 ///
@@ -49,6 +46,9 @@ const DIGEST_TIMEOUT: Duration = Duration::from_millis(250);
 type ReplyChannel<R> = (Responder<R>, ReplyReceiver<R>);
 
 /// A running node, with any protocol. Cheap to clone.
+///
+/// The node's queues have no limit of their own. Whoever serves clients admits their calls, with the help of
+/// [`holding`](Self::holding) or [`pending`](Self::pending).
 #[derive(Clone, Debug)]
 pub struct Handle<M: StateMachine> {
     shared: Arc<SharedNode<M>>,
@@ -59,8 +59,6 @@ pub struct Handle<M: StateMachine> {
 struct SharedNode<M: StateMachine> {
     config: NodeConfig,
     parts: Parts<M>,
-    /// Limits the requests in progress, and thereby every queue that they pass through.
-    permits: Arc<Semaphore>,
     calls: Batcher<M>,
 }
 
@@ -89,9 +87,8 @@ pub(crate) struct Parts<M: StateMachine> {
 
 impl<M: StateMachine> Handle<M> {
     pub(crate) fn new(config: NodeConfig, parts: Parts<M>) -> Self {
-        let permits = Arc::new(Semaphore::new(MAX_REQUESTS));
         let calls = Batcher::start(parts.requests.clone());
-        Self { shared: Arc::new(SharedNode { config, parts, permits, calls }), held: None }
+        Self { shared: Arc::new(SharedNode { config, parts, calls }), held: None }
     }
 
     /// This node's id among the members.
@@ -204,7 +201,7 @@ impl<M: StateMachine> Handle<M> {
     }
 
     pub(crate) async fn propose(&self, command: Bytes) -> Result<NodeReply<M::Reply>, NodeError> {
-        let (reply, answer) = self.admit()?;
+        let (reply, answer) = self.begin_request()?;
         let proposal = self.shared.parts.ids.propose(wall_time(), command);
         self.shared.calls.send(ClientCall::Propose(proposal, reply))?;
         answer.await.unwrap_or(Err(NodeError::Stopped))
@@ -230,7 +227,7 @@ impl<M: StateMachine> Handle<M> {
 
     /// Reads linearizably: the read sees every write that any node acknowledged before the call.
     pub async fn read(&self, read: M::Query) -> Result<NodeReply<M::Reply>, NodeError> {
-        let (reply, answer) = self.admit()?;
+        let (reply, answer) = self.begin_request()?;
         self.shared.calls.send(ClientCall::Read(self.shared.parts.ids.next_read(), read, reply))?;
         // The protocol rejects a read that gets no read point. A read that has one waits for the executor, which may
         // take forever if the node was cut off in the meantime. Slow transfers can double the protocol's timeout.
@@ -243,7 +240,7 @@ impl<M: StateMachine> Handle<M> {
 
     /// Reads this node's current state, which may be behind.
     pub async fn read_serializable(&self, read: M::Query) -> Result<NodeReply<M::Reply>, NodeError> {
-        let (reply, answer) = self.admit()?;
+        let (reply, answer) = self.begin_request()?;
         let work = ExecutorWork::Read { id: self.shared.parts.ids.next_read(), read, at: Index::ZERO };
         self.shared.parts.state.look(Look::Reads(vec![(work, reply)]))?;
         answer.await.unwrap_or(Err(NodeError::Stopped))
@@ -281,14 +278,11 @@ impl<M: StateMachine> Handle<M> {
         result.await.map_err(|_| NodeError::Stopped)
     }
 
-    fn admit(&self) -> Result<ReplyChannel<M::Reply>, NodeError> {
+    fn begin_request(&self) -> Result<ReplyChannel<M::Reply>, NodeError> {
         if self.shared.parts.consistency.has_diverged() {
             return Err(rejected(RejectReason::NoLeader));
         }
-        let (mut reply, answer) = Responder::admit(&self.shared.permits, &self.shared.parts.counters)
-            .ok_or_else(|| rejected(RejectReason::TooManyRequests))?;
-        reply.held.clone_from(&self.held);
-        Ok((reply, answer))
+        Ok(Responder::new(&self.shared.parts.counters, self.held.clone()))
     }
 
     fn send(&self, request: CoreRequest<M>) -> Result<(), NodeError> {
@@ -434,9 +428,9 @@ impl<M: StateMachine> Handle<M> {
         self.ask(ControlRequest::RoundTrips).await
     }
 
-    /// How many requests of clients are in progress.
+    /// How many requests of clients are in progress, including those whose callers have given up.
     pub fn pending(&self) -> usize {
-        MAX_REQUESTS - self.shared.permits.available_permits()
+        Arc::strong_count(&self.shared.parts.counters.pending) - 1
     }
 
     /// How many bytes the node's data takes on disk.
@@ -503,9 +497,6 @@ impl<M: StateMachine> Handle<M> {
         state: Digest,
         has_had: impl FnOnce(&State<M>) -> bool + Send + 'static,
     ) -> Result<Option<Attestation>, NodeError> {
-        // Anybody may ask, so this counts as a request.
-        let _permit =
-            self.shared.permits.try_acquire().map_err(|_| rejected(RejectReason::TooManyRequests))?;
         let sign = || self.sign(&Attestation::statement(self.cluster_id(), &state));
         let Some(signature) = self.inspect(has_had).await?.then(sign).flatten() else { return Ok(None) };
         Ok(Some(Attestation {

@@ -24,8 +24,8 @@ pub(crate) enum CoreRequest<M: StateMachine> {
     /// Asks the node to retain as little log as possible, because disk space is tight.
     ShortenLog,
     TransferLeadership(Option<NodeId>),
-    /// The apply thread has weighed the requests that wait for their turn, and found these to be quick.
-    QuickRequests(Vec<RequestKey>),
+    /// The work of each command of the requests that wait for their turn, in the apply thread's state.
+    Weights(Vec<(RequestKey, Vec<usize>)>),
     Control(ControlRequest),
 }
 

@@ -7,7 +7,7 @@ use consensusctl_core::{Index, Rejection, RequestId, Ticket};
 use consensusctl_engine::ReplyChannel;
 use consensusctl_net::Phases;
 use consensusctl_telemetry::{RawEvent, Recorder};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::runtime::counters::NodeCounters;
@@ -34,7 +34,7 @@ pub enum NodeError {
 
 /// The channel on which a request's answer returns to its caller.
 ///
-/// The responder travels with the request, and holds the request's permit. So a request counts towards the node's limit
+/// The responder travels with the request, and holds the request's permit. So a request counts towards its server's limit
 /// until it is finished, even if its caller gives up.
 #[derive(Debug)]
 pub(crate) struct Responder<R> {
@@ -46,8 +46,8 @@ pub(crate) struct Responder<R> {
     counters: Arc<NodeCounters>,
     /// The phases of the request, if the request has a tracing span.
     phases: Option<Phases>,
-    _permit: OwnedSemaphorePermit,
-    pub(crate) held: Option<RequestGuard>,
+    _pending: Arc<()>,
+    _permit: Option<RequestGuard>,
 }
 
 /// A value, such as a permit, that is kept for as long as a caller's request is in progress.
@@ -57,17 +57,22 @@ pub(crate) type RequestGuard = Arc<dyn std::fmt::Debug + Send + Sync>;
 pub(crate) type ReplyReceiver<R> = oneshot::Receiver<Result<NodeReply<R>, NodeError>>;
 
 impl<R> Responder<R> {
-    /// Takes a permit for a new request. Returns `None` if the limit of requests in progress is reached.
-    pub(crate) fn admit(
-        permits: &Arc<Semaphore>,
+    /// Begins a request, which keeps `permit` until it is finished.
+    pub(crate) fn new(
         counters: &Arc<NodeCounters>,
-    ) -> Option<(Self, ReplyReceiver<R>)> {
-        let permit = permits.clone().try_acquire_owned().ok()?;
+        permit: Option<RequestGuard>,
+    ) -> (Self, ReplyReceiver<R>) {
         let (channel, answer) = oneshot::channel();
-        let began = Instant::now();
-        let counters = Arc::clone(counters);
-        let phases = Phases::current().inspect(|phases| phases.end("queue"));
-        Some((Self { channel, record: None, began, counters, phases, _permit: permit, held: None }, answer))
+        let responder = Self {
+            channel,
+            record: None,
+            began: Instant::now(),
+            counters: Arc::clone(counters),
+            phases: Phases::current().inspect(|phases| phases.end("queue")),
+            _pending: Arc::clone(&counters.pending),
+            _permit: permit,
+        };
+        (responder, answer)
     }
 
     /// Selects this request for the event trace, so that its answer is recorded when it is sent.
@@ -123,25 +128,12 @@ mod tests {
     }
 
     #[test]
-    fn a_caller_that_gives_up_makes_no_room_until_its_work_is_done() {
-        let permits = Arc::new(Semaphore::new(1));
-        let (reply, caller) = Responder::<()>::admit(&permits, &Arc::default()).unwrap();
-        drop(caller);
-        assert!(reply.is_abandoned());
-        assert!(Responder::<()>::admit(&permits, &Arc::default()).is_none(), "its work is still in progress");
-        reply.send(Ok(answer()));
-        assert!(Responder::<()>::admit(&permits, &Arc::default()).is_some());
-    }
-
-    #[test]
     fn work_is_not_started_for_a_caller_that_gave_up() {
-        let permits = Arc::new(Semaphore::new(2));
-        let (abandoned, caller) = Responder::<()>::admit(&permits, &Arc::default()).unwrap();
+        let (abandoned, caller) = Responder::<()>::new(&Arc::default(), None);
         drop(caller);
         abandoned.send_with(|| panic!("the work was started"));
-        let (awaited, mut caller) = Responder::<()>::admit(&permits, &Arc::default()).unwrap();
+        let (awaited, mut caller) = Responder::<()>::new(&Arc::default(), None);
         awaited.send_with(answer);
         assert_eq!(caller.try_recv().unwrap(), Ok(answer()));
-        assert_eq!(permits.available_permits(), 2);
     }
 }

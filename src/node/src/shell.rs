@@ -227,7 +227,7 @@ impl<M: StateMachine> Node<M> {
             samples: VecDeque::new(),
             sampled: clock.now(),
             batch_loop: CoreLoop::new(ids.clone()),
-            work_share: WorkShare::new(|command| M::is_slow_command(None, command)),
+            work_share: WorkShare::new(|command| M::work_of(None, command)),
             requests: requests.downgrade(),
             effects: Effects::default(),
             attack: config.attack.clone(),

@@ -1,7 +1,7 @@
 //! A node under BFT.
 
+use consensusctl_core::{Attack, Rejection};
 use consensusctl_core::testing::SingleNode;
-use consensusctl_core::{Attack, RejectReason, Rejection};
 use consensusctl_kv::{Command, Op, Payload, PutRequest, RangeRequest, Read, Response};
 use consensusctl_telemetry::{Event, EventKind, Position};
 use consensusctl_wal::WalOptions;
@@ -105,20 +105,19 @@ async fn requests_that_were_given_up_count_until_the_node_is_done_with_them() {
     let node = Node::<consensusctl_kv::Store>::start::<SingleNode>(config(&data, None)).unwrap();
     let handle = node.handle();
     node.pause();
-    for _ in 0..handle::MAX_REQUESTS {
-        let read = handle.read_serializable(get());
+    let permit = std::sync::Arc::new(());
+    for _ in 0..100 {
+        let admitted = handle.holding(permit.clone());
         tokio::select! {
             biased;
-            _ = read => panic!("a paused node answers nothing"),
+            _ = admitted.read_serializable(get()) => panic!("a paused node answers nothing"),
             () = std::future::ready(()) => {}
         }
     }
-    let refused = handle.read_serializable(get()).await.unwrap_err();
-    let full = |error: &NodeError| matches!(error, NodeError::Rejected(Rejection { reason, .. }) if *reason == RejectReason::TooManyRequests);
-    assert!(full(&refused), "{refused}");
+    let in_progress = || (handle.pending(), std::sync::Arc::strong_count(&permit) - 1);
+    assert_eq!(in_progress(), (100, 100));
     node.resume();
-    while let Err(error) = handle.read_serializable(get()).await {
-        assert!(full(&error), "{error}");
+    while in_progress() != (0, 0) {
         tokio::task::yield_now().await;
     }
     node.stop().await;

@@ -7,7 +7,8 @@ use consensusctl_client::{Client, Consistency, Options};
 use consensusctl_cluster::{Connector, StateDir};
 use consensusctl_core::NodeId;
 use consensusctl_core::machine::MAX_INCARNATIONS;
-use consensusctl_kv::{PutRequest, RangeRequest};
+use consensusctl_kv::{PutRequest, RangeRequest, TxnOp, TxnRequest};
+use futures_util::future::try_join_all;
 
 use crate::support::{CommandOutput, Lab, Mode, TIMEOUT};
 
@@ -94,6 +95,30 @@ fn errors_say_how_many_replicas_are_missing() {
     lab.run(&["kill", "1"]).ok();
     let none = lab.unreachable().replace('…', "none of the 4 replicas answers");
     lab.run(&put).fails(5, &none);
+}
+
+#[test]
+fn the_expensive_commands_of_a_client_are_all_executed_but_one_at_a_time() {
+    const CALLS: u64 = 30;
+    let lab = four(&[]);
+    let dir = StateDir::new(Some(lab.state_dir())).unwrap().cluster(&lab.name).unwrap();
+    let connector = Connector::to_local(&dir).unwrap();
+    let applied = || {
+        let nodes = lab.status()["nodes"].as_array().unwrap().clone();
+        nodes.iter().filter_map(|node| node["applied"].as_u64()).max().unwrap()
+    };
+    // A read of an old revision is expensive even in an empty store.
+    let scan =
+        RangeRequest { key: "a".into(), range_end: "z".into(), revision: 1, ..RangeRequest::default() };
+    let txn = TxnRequest { success: vec![TxnOp::Range(scan); 8], ..TxnRequest::default() };
+    let before = applied();
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let client = connector.connect(Options { timeout: TIMEOUT, ..Options::default() }).await.unwrap();
+        try_join_all((0..CALLS).map(|_| client.txn(txn.clone()))).await.unwrap();
+    });
+    // Replicas that let different requests in can fill a slot together.
+    let slots = applied() - before;
+    assert!(slots >= CALLS / 4, "{CALLS} transactions took {slots} slots");
 }
 
 #[test]

@@ -153,6 +153,7 @@ mod tests {
         let id = RequestId { origin: NodeId(9), incarnation: 5, counter: 1 };
         let mut client = EquivocatingClient::<ScriptedClient>::new(ClientSetup {
             max_command_bytes: 1 << 20,
+            work_of: |_| 0,
             id: id.origin,
             incarnation: id.incarnation,
             cluster_id: 7,

@@ -26,9 +26,10 @@ use bytes::Bytes;
 use consensusctl_coordination::{ClientHost as _, QuorumCalls, ReadAgreement, opening_read};
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{
-    ClientSetup, Configuration, Decode, Encode, Keys, NodeId, Protocol, RejectReason, Time, VotingClient,
+    ClientSetup, Configuration, Decode, Encode, Keys, NodeId, Protocol, RejectReason, StateMachine as _,
+    Time, VotingClient,
 };
-use consensusctl_kv::{Command, KvError, Limits, Op, Payload, RangeRequest, Renewal, Reply, validate};
+use consensusctl_kv::{Command, KvError, Limits, Op, Payload, RangeRequest, Renewal, Reply, Store, validate};
 use consensusctl_net::transport::{ClientLinkSetup, ClientLinks, Inbox, inbox};
 pub use consensusctl_net::voting::CheckpointStore;
 use consensusctl_net::voting::{self, INBOX_CAPACITY, MAX_CALLS, Replicas, ThisProcess, drive};
@@ -102,6 +103,7 @@ impl QuorumConfig {
             retry: self.retry,
             request_timeout: timeout_of(options),
             max_command_bytes: self.max_command_bytes,
+            work_of: |command| Store::work_of(None, command),
         };
         let quorum =
             QuorumCalls::new(Time::ZERO, setup, self.votes, opening_read(), |setup| Box::new(C::new(setup)));

@@ -120,6 +120,7 @@ fn client() -> QuorumCalls<SingleNode> {
         retry: Duration::ZERO,
         request_timeout: Duration::ZERO,
         max_command_bytes: 100,
+        work_of: |_| 0,
     };
     QuorumCalls::new(at(0), setup, 2, crate::opening_read(), |setup| Box::new(Puppet::new(setup)))
 }

@@ -43,6 +43,9 @@ pub use summary::{OperationPurpose, OperationSummary, is_housekeeping};
 
 use crate::{Configuration, Decode, Digest, Encode, FaultModel, Index, Proposal};
 
+/// How much [work](StateMachine::work_of) a server, or a client with its own key, may have on its way through the log.
+pub const MAX_WORK: usize = 4096;
+
 /// A deterministic state machine that may be large.
 ///
 /// [`Default`] is the state before the first command. The engine clones the state machine for each checkpoint and each
@@ -150,10 +153,12 @@ pub trait StateMachine: Clone + Debug + Default + Send + Sync + 'static {
         false
     }
 
-    /// Whether an encoded command may take long in `state`, or in any state if that is `None`. Must be quick itself.
-    /// Under BFT, each origin has one request with such commands at a time.
-    fn is_slow_command(_state: Option<&Self>, _command: &Bytes) -> bool {
-        false
+    /// The work of an encoded command in `state`, or the most in any state if that is `None`. One unit is an operation on
+    /// a single key, and a cheap command has 0. Must be quick itself.
+    ///
+    /// Under BFT, replicas delay the requests of a client that has [`MAX_WORK`] in progress.
+    fn work_of(_state: Option<&Self>, _command: &Bytes) -> usize {
+        0
     }
 
     /// Whether [`do_background_work`](Self::do_background_work) has something to do.

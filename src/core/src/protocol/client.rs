@@ -111,6 +111,9 @@ pub struct ClientSetup {
     ///
     /// It is passed separately because a client does not have the replicas' options.
     pub max_command_bytes: usize,
+    /// The most [work](crate::StateMachine::work_of) that a command has in any state. Replicas ignore a request whose
+    /// commands have too much work together.
+    pub work_of: fn(&Bytes) -> usize,
 }
 
 /// The messages of the protocol of the client `C`.

@@ -132,6 +132,26 @@ fn has_snapshot(dir: &std::path::Path) -> bool {
     files.map(|file| file.unwrap().path()).any(|file| file.extension().is_some_and(|end| end == "snap"))
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_refuses_calls_beyond_its_limit_even_if_their_callers_have_given_up() {
+    for protocol in [Protocol::Raft, Protocol::Pbft] {
+        // Without a quorum, no call ends.
+        let site = Site::new(protocol, 4);
+        let node = site.join::<Sum>(1).await.unwrap();
+        let call = async || timeout(Duration::ZERO, node.execute(&Add { amount: 1 })).await;
+        let mut refused = None;
+        while refused.is_none() {
+            let calls = std::iter::repeat_with(call).take(1024);
+            refused = futures_util::future::join_all(calls).await.into_iter().find_map(Result::ok);
+        }
+        let refusal = refused.unwrap().unwrap_err();
+        assert!(
+            matches!(&refusal, CallError::NotExecuted(why) if why.contains("too many calls")),
+            "{refusal}"
+        );
+    }
+}
+
 /// Half of the nodes have the new program, so neither half is a quorum. On PBFT, a snapshot needs a quorum of equal
 /// digests.
 async fn programs_of_two_versions_agree(protocol: Protocol) {

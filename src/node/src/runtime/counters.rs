@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use consensusctl_core::{Keys, NodeId, Time};
@@ -23,6 +23,8 @@ pub(crate) struct NodeCounters {
     pub(crate) durable: AtomicU64,
     /// Whether the node knew a leader at its last sample.
     pub(crate) has_leader: AtomicBool,
+    /// Each request in progress has a clone.
+    pub(crate) pending: Arc<()>,
     pub(crate) proposals: AtomicU64,
     pub(crate) applied_commands: AtomicU64,
     pub(crate) rejected: AtomicU64,

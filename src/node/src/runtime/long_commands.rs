@@ -27,10 +27,8 @@ impl<M: StateMachine> Observer<M> for CommandTimer<'_, M> {
         let now = self.clock.now();
         let took = now.since(std::mem::replace(&mut self.began, now));
         let origin = proposal.id.origin;
-        // A command that is quick in any state has merely been interrupted.
-        if took >= LONG_EXECUTION
-            && origin >= NodeId::FIRST_CLIENT
-            && M::is_slow_command(None, &proposal.command)
+        // A command that is cheap in any state has merely been interrupted.
+        if took >= LONG_EXECUTION && origin >= NodeId::FIRST_CLIENT && M::work_of(None, &proposal.command) > 0
         {
             self.counters.command_took_long(now, origin, took);
         }

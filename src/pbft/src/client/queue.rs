@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
+use consensusctl_core::machine::MAX_WORK;
 use consensusctl_core::{Proposal, RejectReason, Time};
 
 use super::window::bulk_bytes;
@@ -47,7 +49,7 @@ impl Queue {
     }
 
     /// Removes and returns as many commands as fit into one request, each with its deadline, in the order of their
-    /// counters.
+    /// counters. Several commands fit if they have at most [`REQUEST_BYTES`] and [`MAX_WORK`] together.
     ///
     /// `oldest` is the lowest counter that was sent and is still unanswered. Commands that are `REQUEST_SPAN` or more
     /// above it stay queued.
@@ -61,6 +63,7 @@ impl Queue {
         oldest: Option<u64>,
         bulk_room: usize,
         needed_deadline: Time,
+        work_of: fn(&Bytes) -> usize,
     ) -> Vec<(Time, Proposal)> {
         let Some(first) = self.waiting.keys().next().copied() else { return Vec::new() };
         let last = oldest.unwrap_or(first).min(first).saturating_add(REQUEST_SPAN - 1);
@@ -73,10 +76,12 @@ impl Queue {
             late.filter(|(deadline, proposal)| *deadline > now || proposal.command.len() <= REQUEST_BYTES);
         let mut counters = Vec::new();
         let mut bytes = 0;
+        let mut work = 0;
         let mut room = bulk_room;
         for (_, proposal) in short.chain(timely).chain(late).take(MAX_COMMANDS) {
             let length = proposal.command.len();
-            let is_full = bytes + length > REQUEST_BYTES && !counters.is_empty();
+            work += work_of(&proposal.command);
+            let is_full = (bytes + length > REQUEST_BYTES || work > MAX_WORK) && !counters.is_empty();
             if is_full || room == 0 && bulk_bytes(proposal) > 0 {
                 break;
             }
@@ -101,6 +106,18 @@ mod tests {
     use consensusctl_core::{NodeId, RequestId, WallTime};
 
     use super::*;
+
+    #[test]
+    fn a_request_has_a_limited_amount_of_work_or_a_single_command() {
+        let mut queue = Queue::default();
+        for (counter, quarters) in (1..).zip([0, 3, 1, 1, 9, 0, 0]) {
+            let id = RequestId { origin: NodeId(1), incarnation: 1, counter };
+            queue.insert(Time::ZERO, Proposal { id, time: WallTime(0), command: vec![quarters].into() });
+        }
+        let work_of = |command: &Bytes| usize::from(command[0]) * MAX_WORK / 4;
+        let lengths = [(); 5].map(|()| queue.take(Time::ZERO, None, usize::MAX, Time::ZERO, work_of).len());
+        assert_eq!(lengths, [3, 1, 1, 2, 0]);
+    }
 
     #[test]
     fn commands_fill_the_queue_to_the_last_byte_and_free_it_when_they_leave() {

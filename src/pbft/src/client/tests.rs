@@ -31,6 +31,7 @@ impl Process {
         let id = RequestId { origin: NodeId(CLIENT), incarnation: 1, counter: 0 };
         let client = Client::new(ClientSetup {
             max_command_bytes: 1 << 20,
+            work_of: |_| 0,
             id: id.origin,
             incarnation: id.incarnation,
             cluster_id: CLUSTER,

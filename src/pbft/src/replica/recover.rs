@@ -298,6 +298,8 @@ impl Replica {
 fn client(setup: &Setup<Options>, ctx: &ReplicaContext) -> Client {
     let client = ClientSetup {
         max_command_bytes: setup.options.max_request_bytes,
+        // The node's server has limited the work already.
+        work_of: |_| 0,
         id: setup.id,
         incarnation: setup.incarnation,
         cluster_id: setup.cluster_id,

@@ -4,6 +4,7 @@
 //! [units of work](consensusctl_kv::expensive_work). A lane holds calls that delay each other anyway, so no call waits
 //! behind work that it could overtake.
 
+use consensusctl_core::machine::MAX_WORK;
 use consensusctl_kv::{Op, SCAN_UNITS};
 use tokio::task::spawn_blocking;
 use tonic::Status;
@@ -64,7 +65,7 @@ impl Lane {
     /// The work that the calls of this lane may have in progress together.
     pub(crate) const fn capacity(self) -> usize {
         match self {
-            Self::Commands => 4 * SCAN_UNITS,
+            Self::Commands => MAX_WORK,
             _ => 64 * SCAN_UNITS,
         }
     }

@@ -14,7 +14,7 @@ use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Rng, Sim
 use consensusctl_core::transport::Lane;
 use consensusctl_core::{
     Checked, ClientSetup, Committed, Configuration, Decode as _, Index, Keys, Message as _, NodeId, Proposal,
-    RejectReason, Rejection, RequestId, Ticket, Time, TrustedCheckpoint, WallTime,
+    RejectReason, Rejection, RequestId, StateMachine as _, Ticket, Time, TrustedCheckpoint, WallTime,
 };
 use consensusctl_scenario::FaultKind;
 use consensusctl_telemetry::{ClientFact, Place};
@@ -265,6 +265,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             Host { incarnations: Incarnations::new(pid), since_epoch: self.clock_of(kind, node), rng };
         let setup = ClientSetup {
             max_command_bytes: usize::MAX,
+            work_of: |command| W::Machine::work_of(None, command),
             id: CLIENT,
             incarnation: host.new_incarnation(0),
             cluster_id: CLUSTER_ID,

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use consensusctl_core::transport::Overtime;
 use consensusctl_core::{
     ClientOutput, ClientSetup, Distrust, NodeId, Outcome, Proposal, RejectReason, Rejection, RequestId, Time,
@@ -46,6 +47,8 @@ pub struct Client {
     /// Why the client no longer trusts the cluster's membership, and so accepts no replies; `None` in normal operation.
     stopped: Option<Distrust>,
     options: Options,
+    /// See [`ClientSetup::work_of`].
+    work_of: fn(&Bytes) -> usize,
     /// The replicas to ask for later configurations; initially all that the client can reach.
     contacts: Vec<NodeId>,
     /// When the client last asked for newer cluster configurations.
@@ -139,10 +142,13 @@ impl Client {
     ///
     /// A replica uses such a client to submit the commands of its own callers.
     pub(crate) fn within(setup: ClientSetup, options: &Options, configurations: ConfigurationChain) -> Self {
-        let ClientSetup { id, incarnation, cluster_id, contacts, keys, retry, request_timeout, .. } = setup;
+        let ClientSetup {
+            id, incarnation, cluster_id, contacts, keys, retry, request_timeout, work_of, ..
+        } = setup;
         let signer = Signer::new(id, cluster_id, &keys);
         let checker = Checker::new(configurations, options);
-        Self { contacts, ..Self::start(signer, incarnation, (retry, request_timeout), options, checker) }
+        let fresh = Self::start(signer, incarnation, (retry, request_timeout), options, checker);
+        Self { contacts, work_of, ..fresh }
     }
 
     /// Creates a client with the given incarnation number and no pending commands.
@@ -159,6 +165,7 @@ impl Client {
             members: checker.configurations().latest(),
             stopped: None,
             options: options.clone(),
+            work_of: |_| 0,
             contacts: Vec::new(),
             asked_members: None,
             signer,
@@ -334,7 +341,7 @@ impl Client {
         let needed_deadline = Time::from_origin((now + self.window.allowance()).since(Time::ZERO + overtime));
         loop {
             let oldest = self.commands.keys().next().copied();
-            let taken = self.queue.take(now, oldest, self.window.room(), needed_deadline);
+            let taken = self.queue.take(now, oldest, self.window.room(), needed_deadline, self.work_of);
             let Some(first) = taken.first() else { return };
             let commands = taken.iter().map(|(_, proposal)| (proposal.id.counter, proposal.command.clone()));
             let body = Request {

@@ -48,6 +48,7 @@ impl Harness {
         let signers = Signers::new(replicas);
         let setup = ClientSetup {
             max_command_bytes: Options::default().max_request_bytes,
+            work_of: |_| 0,
             id: NodeId(id),
             incarnation: 1,
             cluster_id: CLUSTER,

@@ -28,6 +28,7 @@ impl VotingClient for Client {
             contacts: self.contacts.clone(),
             members: Arc::clone(&self.members),
             stopped: self.stopped,
+            work_of: self.work_of,
             ..fresh
         };
     }
