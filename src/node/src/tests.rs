@@ -1,7 +1,7 @@
 //! A node under BFT.
 
-use consensusctl_core::{Attack, Rejection};
 use consensusctl_core::testing::SingleNode;
+use consensusctl_core::{Attack, Rejection};
 use consensusctl_kv::{Command, Op, Payload, PutRequest, RangeRequest, Read, Response};
 use consensusctl_telemetry::{Event, EventKind, Position};
 use consensusctl_wal::WalOptions;

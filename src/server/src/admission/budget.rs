@@ -37,6 +37,9 @@ const MEMORY_PER_LOGIN: u64 = 128 << 20;
 /// every replica.
 const MEMORY_PER_PAST_READ: usize = 16 << 20;
 
+/// The memory for calls that allows one download of a snapshot, in bytes. A download keeps an old state and a few pieces.
+const MEMORY_PER_SNAPSHOT: usize = 32 << 20;
+
 /// How many times fewer streams are allowed of methods that no fleet of clients uses, such as reflection.
 const RARE_STREAM_DIVISOR: usize = 6;
 
@@ -71,6 +74,11 @@ pub(super) fn max_logins(budget: u64) -> usize {
 /// How many reads of past changes a gateway may make at a time. Each occupies a stream on every replica.
 pub(crate) fn max_past_reads(call_memory: usize) -> usize {
     (call_memory / MEMORY_PER_PAST_READ).clamp(1, 16)
+}
+
+/// How many snapshots a server may send at a time.
+pub(super) fn max_snapshots(call_memory: usize) -> usize {
+    (call_memory / MEMORY_PER_SNAPSHOT).clamp(1, 4)
 }
 
 /// How many streams of watches, of keep-alives and of observers a server may have, each.

@@ -398,12 +398,26 @@ impl ConnectionMemory {
     /// Returns the permit from the result queue, and a guard that counts the memory. If the memory is still in use
     /// after [`MEMORY_TIMEOUT`], the address that holds the most memory loses a connection.
     pub(crate) async fn reserve(&self, bytes: usize) -> (Room, HeldMemory) {
-        let slots = &self.slots;
         let room = self.take_turn(bytes).await;
         // The last eighth is left to requests.
-        let most = slots.limit() / 8 * 7;
-        let mut next_eviction = Instant::now() + MEMORY_TIMEOUT;
-        while slots.0.held.load(Ordering::Relaxed) + bytes > most {
+        self.wait_for_memory(bytes, self.slots.limit() / 8 * 7, MEMORY_TIMEOUT).await;
+        (room, self.hold(bytes))
+    }
+
+    /// Waits until enough connections have closed that the memory which is counted can be allocated. A member does not wait
+    /// for the memory of clients.
+    pub(crate) async fn wait_until_within_limit(&self) {
+        if self.state.account.get().is_none() {
+            self.wait_for_memory(0, self.slots.limit(), Duration::ZERO).await;
+        }
+    }
+
+    /// Waits until all connections would hold at `most` this many bytes with `more` bytes. Closes connections to that end
+    /// once `patience` has passed.
+    async fn wait_for_memory(&self, more: usize, most: usize, patience: Duration) {
+        let slots = &self.slots;
+        let mut next_eviction = Instant::now() + patience;
+        while slots.0.held.load(Ordering::Relaxed) + more > most {
             if Instant::now() >= next_eviction {
                 slots.lock().evict_largest(slots.limit());
                 // The calls of that connection need time to free their memory.
@@ -411,9 +425,13 @@ impl ConnectionMemory {
             }
             drop(timeout(POLL, slots.0.memory_freed.notified()).await);
         }
-        // What was freed may suffice for another result.
+        // What was freed may suffice for another call.
         slots.0.memory_freed.notify_one();
-        (room, self.hold(bytes))
+    }
+
+    /// Whether the connection has been told to close.
+    pub(crate) fn is_evicted(&self) -> bool {
+        self.state.is_evicted.load(Ordering::Relaxed)
     }
 }
 
@@ -432,9 +450,9 @@ impl HeldMemory {
         self.memory.slots.is_plentiful_with(0)
     }
 
-    /// Whether the connection has been told to close.
-    pub(crate) fn is_evicted(&self) -> bool {
-        self.memory.state.is_evicted.load(Ordering::Relaxed)
+    /// The memory of the connection that holds these bytes.
+    pub(crate) fn memory(&self) -> ConnectionMemory {
+        self.memory.clone()
     }
 
     /// Adds `bytes` to the memory that is held.
@@ -512,7 +530,7 @@ mod tests {
             slot.charge_to(accounts.of(consensusctl_core::NodeId(id)));
             slot
         };
-        let is_open = |slot: &ConnectionSlot| !slot.memory().hold(1).is_evicted();
+        let is_open = |slot: &ConnectionSlot| !slot.memory().hold(1).memory().is_evicted();
         let client = slots.take(CALLER).await;
         let honest = connect(1).await;
         let greedy = futures_util::future::join_all((0..20).map(|_| connect(2))).await;

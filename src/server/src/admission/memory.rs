@@ -42,11 +42,12 @@ const MIN_COUNTED_BYTES: usize = 1024;
 /// The size of the parts in which a large result is sent, in bytes.
 const PART_BYTES: usize = 64 << 10;
 
-/// The bytes of memory that a call takes until its response has been sent, apart from its headers and messages.
-const CALL_BYTES: usize = 3 << 10;
+/// The bytes of memory that a call takes until its response has been sent, apart from its headers and messages:
+/// its future, and the state of its stream in the HTTP libraries.
+const CALL_BYTES: usize = 6 << 10;
 
 /// The memory that the gRPC library's send and receive buffers take for one call, in bytes.
-const BUFFER_BYTES: usize = 12 << 10;
+const BUFFER_BYTES: usize = 9 << 10;
 
 /// The memory in bytes of the gzip decoder that measures the decompressed size of an arriving message.
 const INFLATER_BYTES: usize = 80 << 10;
@@ -103,10 +104,11 @@ pub(crate) fn hold_for_batch(commands: &[Bytes], memory: &ConnectionMemory) -> H
 /// dropped.
 ///
 /// The request counts with the size of its largest message so far, because a message may wait in a queue, and a
-/// stream's buffer never shrinks. Without gRPC, the whole body counts as one message.
+/// stream's buffer never shrinks. The gRPC library allocates a whole message when it reads the length, so a message counts
+/// from then on. Without gRPC, the whole body counts as one message, as it arrives.
 ///
-/// A message above [`MAX_UNAUTHENTICATED_BYTES`] is passed on only after `authenticated` has succeeded. If
-/// `authenticated` fails, so does the request.
+/// A message above [`MAX_UNAUTHENTICATED_BYTES`] is passed on only after `authenticated` has succeeded, and once there is
+/// memory for it. If `authenticated` fails, so does the request.
 pub(crate) fn count_request(
     request: Request,
     is_grpc: bool,
@@ -126,23 +128,29 @@ pub(crate) fn count_request(
     let frames =
         stream::try_unfold(state, move |(mut body, mut messages, held, mut authenticated)| async move {
             let Some(frame) = body.frame().await.transpose()? else { return Ok::<_, axum::BoxError>(None) };
+            let counted = messages.largest;
             if let Some(data) = frame.data_ref() {
                 messages.advance(data);
-                let mut held = held.lock().expect("no panic while the lock is held");
-                held.set(fixed + messages.largest);
-                // Otherwise, all compressed messages that have already arrived would still be inflated.
-                if held.is_evicted() {
-                    return Err(Status::unavailable("the connection is being closed to make room").into());
-                }
             }
+            let hold = |bytes| held.lock().expect("no panic while the lock is held").set(fixed + bytes);
             if let Some(authenticated) =
                 authenticated.take_if(|_| messages.longest > MAX_UNAUTHENTICATED_BYTES)
             {
+                hold(messages.largest.min(2 * MAX_UNAUTHENTICATED_BYTES + INFLATER_BYTES));
                 // In a task, because a stream that is blocked on sending would keep its permit of the login throttle
                 // forever.
                 let mut task = JoinSet::new();
                 task.spawn(authenticated);
                 task.join_next().await.transpose()?.transpose()?;
+            }
+            hold(messages.largest);
+            let memory = held.lock().expect("no panic while the lock is held").memory();
+            if messages.largest > counted + MAX_UNAUTHENTICATED_BYTES {
+                memory.wait_until_within_limit().await;
+            }
+            // Otherwise, all compressed messages that have already arrived would still be inflated.
+            if memory.is_evicted() {
+                return Err(Status::unavailable("the connection is being closed to make room").into());
             }
             Ok(Some((frame, (body, messages, held, authenticated))))
         });
@@ -368,7 +376,7 @@ struct ArrivingMessages {
     inflater: Option<GzDecoder<ByteCounter>>,
     /// The most memory that any message so far can have taken.
     largest: usize,
-    /// The length in bytes of the longest message so far, counting only the bytes already received or decompressed.
+    /// The length in bytes of the longest message so far, as announced or as decompressed.
     longest: usize,
     /// The size above which the gRPC library refuses a message, in bytes.
     max_bytes: usize,
@@ -423,9 +431,10 @@ impl ArrivingMessages {
                 }
                 data = &data[more..];
             }
-            self.largest =
-                self.largest.max(self.arrived + self.inflater.as_ref().map_or(0, |_| INFLATER_BYTES));
-            self.longest = self.longest.max(self.arrived);
+            let is_allocated = self.arrived >= PREFIX && self.length <= self.max_bytes;
+            let bytes = if is_allocated { PREFIX + self.length } else { self.arrived };
+            self.largest = self.largest.max(bytes + self.inflater.as_ref().map_or(0, |_| INFLATER_BYTES));
+            self.longest = self.longest.max(bytes);
             if self.arrived == PREFIX + self.length {
                 let inflated = self.inflater.as_mut().map_or(0, |inflater| {
                     let _ = inflater.try_finish();
@@ -457,9 +466,29 @@ mod tests {
         };
         let mut response = count_link(Request::default(), &memory, serve).await;
         let _unsent = response.frame().await;
-        assert!(!memory.hold(0).is_evicted());
+        assert!(!memory.is_evicted());
         drop(reading);
-        assert!(memory.hold(0).is_evicted());
+        assert!(memory.is_evicted());
+    }
+
+    #[tokio::test]
+    async fn a_large_message_is_passed_on_only_when_there_is_memory_for_all_of_it() {
+        const LENGTH: usize = 1 << 20;
+        let slots = ConnectionSlots::new(2);
+        let hoarder = slots.take([10, 0, 0, 1].into()).await;
+        let hoard = hoarder.memory().hold(slots.limit() - LENGTH / 2);
+        let caller = slots.take([10, 0, 0, 2].into()).await;
+        let request = Request::new(Body::from(crate::api::frames::prefix(LENGTH).to_vec()));
+        let (request, _held) = count_request(request, true, LENGTH, &caller.memory(), async { Ok(()) });
+        let mut body = request.into_body();
+        let mut frame = body.frame();
+        tokio::select! {
+            biased;
+            _ = &mut frame => panic!("the library would allocate the message"),
+            () = hoarder.evicted() => {}
+        }
+        drop((hoard, hoarder));
+        assert!(frame.await.unwrap().is_ok());
     }
 
     #[test]
@@ -479,7 +508,8 @@ mod tests {
         // A message of three bytes, and an empty one.
         let plain = [0, 0, 0, 0, 3, 1, 2, 3, 0, 0, 0, 0, 0];
         for piece in [1, 100] {
-            assert_eq!([7, 8, 13].map(|bytes| largest(true, &plain[..bytes], piece)), [7, 8, 8]);
+            assert_eq!([4, 5, 8, 13].map(|bytes| largest(true, &plain[..bytes], piece)), [4, 8, 8, 8]);
+            assert_eq!(largest(true, &[0, 1, 0, 0, 0, 9], piece), 6, "the library refuses this message");
             assert_eq!(largest(false, &plain, piece), PREFIX + 13);
             for (size, counted) in [(10_000, INFLATER_BYTES), (1 << 20, 1 << 20), (3 << 20, 2 << 20)] {
                 let body = compressed(size);

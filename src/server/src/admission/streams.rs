@@ -7,13 +7,10 @@ use consensusctl_telemetry::{Limit, Usage};
 use prost_reflect::DescriptorPool;
 use tonic::Status;
 
-use super::budget::{max_other_streams, max_streams};
+use super::budget::{max_other_streams, max_snapshots, max_streams};
 use super::stream_limit::{Share, StreamHolder, StreamLimit};
 use crate::api::errors::too_many_streams;
 use crate::api::is_for_peers;
-
-/// How many snapshots a server sends at the same time. Each snapshot keeps an old state in memory.
-const MAX_SNAPSHOTS: usize = 4;
 
 /// The memory that a watch takes apart from its `key` and `range_end`, in bytes.
 pub(crate) const WATCH_BYTES: usize = 512;
@@ -49,7 +46,7 @@ impl StreamLimits {
             watch_memory: StreamLimit::new(Limit::WatchMemory, call_memory / 2),
             keep_alives: StreamSlots::new(Limit::KeepAliveStreams, "keep-alive", streams),
             observers: StreamSlots::new(Limit::ObserverStreams, "observer", streams),
-            snapshots: StreamSlots::new(Limit::Snapshots, "snapshot", MAX_SNAPSHOTS),
+            snapshots: StreamSlots::new(Limit::Snapshots, "snapshot", max_snapshots(call_memory)),
             by_method: slots_by_method(max_other_streams(call_memory)),
         }
     }

@@ -33,7 +33,7 @@ impl AuthService {
         let op = Op::Auth(op);
         let metadata = request.metadata();
         let answer = if op.is_read_only() {
-            self.service.query(&caller, op, 0, false, metadata).await?
+            self.service.query(&caller, &op, 0, false, metadata).await?
         } else {
             self.service.propose(&caller, op, 0, metadata).await?
         };

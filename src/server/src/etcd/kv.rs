@@ -40,7 +40,7 @@ impl UnaryCall for pb::RangeRequest {
         let serializable = self.serializable;
         let bytes = self.encoded_len();
         let op = Op::Range(self.try_into().map_err(malformed)?);
-        match service.query(caller, op, bytes, serializable, metadata).await? {
+        match service.query(caller, &op, bytes, serializable, metadata).await? {
             (kv::Response::Range(range), header) => Ok(header.range(range)),
             (other, _) => Err(mismatch(&other)),
         }
@@ -97,16 +97,16 @@ impl UnaryCall for pb::TxnRequest {
     ) -> Result<Self::Response, Status> {
         let serializable = is_serializable(&self);
         let bytes = self.encoded_len();
-        let txn: kv::TxnRequest = self.try_into().map_err(malformed)?;
-        let answer = if txn.is_read_only() {
-            match service.query(caller, Op::Txn(txn.clone()), bytes, serializable, metadata).await {
-                Err(status) if needs_pages(&status, metadata) => {
+        let op = Op::Txn(self.try_into().map_err(malformed)?);
+        let answer = if op.is_read_only() {
+            match (service.query(caller, &op, bytes, serializable, metadata).await, op) {
+                (Err(status), Op::Txn(txn)) if needs_pages(&status, metadata) => {
                     Box::pin(read_txn(txn, bytes, serializable, service, caller, metadata)).await?
                 }
-                answer => answer?,
+                (answer, _) => answer?,
             }
         } else {
-            service.propose(caller, Op::Txn(txn), bytes, metadata).await?
+            service.propose(caller, op, bytes, metadata).await?
         };
         match answer {
             (kv::Response::Txn(txn), header) => Ok(header.txn(txn)),

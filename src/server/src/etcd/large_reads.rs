@@ -88,7 +88,7 @@ impl LargeRead {
     async fn advance(&mut self) -> Result<bool, Status> {
         while let Some(request) = self.paging.pages.request() {
             let op = Op::Range(request.clone());
-            match self.service.query(&self.caller, op, 0, self.paging.is_local(), &self.metadata).await {
+            match self.service.query(&self.caller, &op, 0, self.paging.is_local(), &self.metadata).await {
                 Ok((kv::Response::Range(page), header)) => {
                     if is_oversized(&page) && self.paging.pages.shrink() {
                         continue;
@@ -233,7 +233,7 @@ pub(crate) async fn read_txn(
     metadata: &MetadataMap,
 ) -> ExecuteResult {
     let (mut response, header) =
-        match service.query(caller, Op::Txn(counting(txn.clone())), bytes, serializable, metadata).await? {
+        match service.query(caller, &Op::Txn(counting(txn.clone())), bytes, serializable, metadata).await? {
             (kv::Response::Txn(response), header) => (response, header),
             (other, _) => return Err(mismatch(&other)),
         };

@@ -163,7 +163,8 @@ impl UnaryCall for pb::LeaseTimeToLiveRequest {
         metadata: &MetadataMap,
     ) -> Result<Self::Response, Status> {
         let Self { id, keys } = self;
-        let answer = service.query(caller, Op::Lease(LeaseOp::Show { id, keys }), 0, false, metadata).await?;
+        let answer =
+            service.query(caller, &Op::Lease(LeaseOp::Show { id, keys }), 0, false, metadata).await?;
         let (LeaseResponse { revision, result }, header) = lease_answer(answer)?;
         let header = Some(header.at(revision));
         let LeaseResult::Shown(Some(LeaseInfo { ttl, renewal, keys })) = result else {
@@ -237,7 +238,7 @@ impl Lease for LeaseService {
     ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
         let caller = self.service.caller_of(&request);
         let answer =
-            self.service.query(&caller, Op::Lease(LeaseOp::List), 0, false, request.metadata()).await?;
+            self.service.query(&caller, &Op::Lease(LeaseOp::List), 0, false, request.metadata()).await?;
         match lease_answer(answer)? {
             (LeaseResponse { revision, result: LeaseResult::Listed(ids) }, header) => {
                 let leases = ids.into_iter().map(|id| pb::LeaseStatus { id }).collect();

@@ -108,7 +108,7 @@ impl Maintenance for MaintenanceService {
             }
         };
         let answer = if op == AlarmOp::List {
-            self.service.query(&caller, Op::Alarm(op), 0, false, &metadata).await?
+            self.service.query(&caller, &Op::Alarm(op), 0, false, &metadata).await?
         } else {
             self.service.propose(&caller, Op::Alarm(op), 0, &metadata).await?
         };

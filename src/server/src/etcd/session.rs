@@ -72,11 +72,11 @@ impl SessionService for SessionHandler {
         };
         let flow = self.service.flow(&caller).await?;
         let request = RangeRequest::from_bytes(range.clone()).map_err(|_| store_error(KvError::Malformed))?;
-        let reply = match self.service.query(&caller, Op::Range(request), range.len(), false, &metadata).await
-        {
-            Ok((response, _)) => Ok(response),
-            Err(status) => Err(store_error_of(&status).ok_or(status)?),
-        };
+        let reply =
+            match self.service.query(&caller, &Op::Range(request), range.len(), false, &metadata).await {
+                Ok((response, _)) => Ok(response),
+                Err(status) => Err(store_error_of(&status).ok_or(status)?),
+            };
         let kvs = if let Ok(kv::Response::Range(range)) = &reply { &range.kvs[..] } else { &[] };
         // The keys and values are shared with the store.
         let _held = caller.hold(kvs.len() * kv::KeyValue::SHARING_BYTES);
@@ -134,7 +134,7 @@ async fn serve(
     metadata: &MetadataMap,
 ) -> Result<kv::Response, Status> {
     let (response, _) = if command.op.is_read_only() {
-        service.query(caller, command.op, bytes, false, metadata).await?
+        service.query(caller, &command.op, bytes, false, metadata).await?
     } else {
         service.propose_command(caller, command, bytes, metadata).await?
     };

@@ -172,7 +172,7 @@ pub(super) async fn read(
     caller: &Caller,
     range: RangeRequest,
 ) -> Result<(RangeResponse, Header), Status> {
-    match service.read(caller, Op::Range(range), 0).await? {
+    match service.read(caller, &Op::Range(range), 0).await? {
         (Response::Range(range), header) => Ok((range, header)),
         (other, _) => Err(mismatch(&other)),
     }

@@ -62,18 +62,19 @@ impl SharedService {
     pub(crate) async fn query(
         &self,
         caller: &Caller,
-        op: Op,
+        op: &Op,
         bytes: usize,
         serializable: bool,
         metadata: &MetadataMap,
     ) -> ExecuteResult {
-        let _call = CallInProgress::begin(self, caller, &op);
-        let span = self.span(&op, metadata);
+        let _call = CallInProgress::begin(self, caller, op);
+        let _held = caller.hold_decoded(op);
+        let span = self.span(op, metadata);
         let read = || async {
             if serializable {
-                self.read_serializable(caller, op.clone(), bytes).await
+                self.read_serializable(caller, op, bytes).await
             } else {
-                self.read(caller, op.clone(), bytes).await
+                self.read(caller, op, bytes).await
             }
         };
         let answer = pin!(async {

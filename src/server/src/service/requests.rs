@@ -51,40 +51,38 @@ impl SharedService {
         Ok(self.upstream.store.execute(command, ticket))
     }
 
-    /// Reads linearizably. `op` must not write.
-    pub(crate) async fn read(&self, caller: &Caller, op: Op, bytes: usize) -> ExecuteResult {
+    /// Reads linearizably. `op` must not write. It is copied only once it has its turn.
+    pub(crate) async fn read(&self, caller: &Caller, op: &Op, bytes: usize) -> ExecuteResult {
         if op.is_public()
-            && let Some(answer) = Box::pin(self.read_public(caller, &op)).await?
+            && let Some(answer) = Box::pin(self.read_public(caller, op)).await?
         {
             return Ok(answer);
         }
-        let _held = caller.hold_decoded(&op);
         let access = self.access_of(caller);
         if caller.flow.is_some()
-            && let Some(read) = self.upstream.store.take_over_read(&access, &op, bytes)
+            && let Some(read) = self.upstream.store.take_over_read(&access, op, bytes)
         {
             return read.await;
         }
-        let ticket = self.admit(caller, &op, bytes, AnsweredBy::Cluster).await?;
+        let ticket = self.admit(caller, op, bytes, AnsweredBy::Cluster).await?;
         if ticket.identity.is_read_only {
             // The credential must stay out of the log.
             self.upstream.catch_up(Freshness::Current).await?;
-            return self.upstream.store.read_nearest(op, ticket).await;
+            return self.upstream.store.read_nearest(op.clone(), ticket).await;
         }
-        self.upstream.store.read(op, ticket).await
+        self.upstream.store.read(op.clone(), ticket).await
     }
 
     /// Reads state that may be old. If the upstream offers only the current state, the read is linearizable.
-    pub(super) async fn read_serializable(&self, caller: &Caller, op: Op, bytes: usize) -> ExecuteResult {
+    pub(super) async fn read_serializable(&self, caller: &Caller, op: &Op, bytes: usize) -> ExecuteResult {
         let Some(replica) = &self.upstream.replica else {
             return Box::pin(self.read(caller, op, bytes)).await;
         };
-        let _held = caller.hold_decoded(&op);
         if !replica.is_fresh_since_start() {
             self.upstream.catch_up(Freshness::SinceStart).await?;
         }
-        let ticket = self.admit(caller, &op, bytes, AnsweredBy::OwnState).await?;
-        self.upstream.store.read_nearest(op, ticket).await
+        let ticket = self.admit(caller, op, bytes, AnsweredBy::OwnState).await?;
+        self.upstream.store.read_nearest(op.clone(), ticket).await
     }
 
     /// Authenticates the caller, validates their operation, and waits for its turn.
