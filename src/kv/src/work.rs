@@ -38,6 +38,9 @@ pub const SCAN_UNITS: usize = MAX_WORK / 4;
 /// A compaction hashes the remaining versions again. A range deletion that is undone leaves its keys for the next one.
 const REWRITE_UNITS: usize = 2 * SCAN_UNITS;
 
+/// The most keep-alives that a server combines into one command.
+pub const MAX_RENEWALS: usize = 4096;
+
 /// The number of keys in ranges that have not been counted.
 pub const UNCOUNTED: usize = usize::MAX;
 
@@ -176,6 +179,8 @@ fn write_units(returns_value: bool) -> usize {
 fn lease_units(op: &LeaseOp) -> usize {
     match op {
         LeaseOp::List | LeaseOp::Show { keys: true, .. } => SCAN_UNITS,
+        // A round of keep-alives must not wait behind scans, or its leases would expire.
+        LeaseOp::KeepAlive(ids) if ids.len() <= MAX_RENEWALS => 1,
         LeaseOp::KeepAlive(ids) => ids.len(),
         // A revocation may delete many keys, but each of them has cost the caller a put.
         LeaseOp::Revoke(_) | LeaseOp::Grant { .. } | LeaseOp::Show { keys: false, .. } => 1,
@@ -219,6 +224,7 @@ mod tests {
             (Op::Range(RangeRequest { revision: 1, ..scan.clone() }), [1024, 1024, 1024]),
             (Op::Range(RangeRequest { count_only: true, ..scan.clone() }), [0, 0, 0]),
             (Op::DeleteRange(delete("a", "b")), [0, 160, 1024]),
+            (Op::Lease(LeaseOp::KeepAlive(vec![1; MAX_RENEWALS])), [0, 0, 0]),
             (Op::Txn(lock), [0, 0, 1030]),
             (Op::Txn(txn(vec![TxnOp::Range(scan)])), [0, 960, 1024]),
             (Op::Txn(undoable), [0, 166, 2054]),

@@ -202,7 +202,7 @@ impl<T> WorkShare<T> {
 
     /// Notes that a slot goes to the executor, whichever replica has admitted its requests.
     pub(crate) fn on_committed(&mut self, slot: &Committed) {
-        for proposal in slot.proposals.iter() {
+        for proposal in &slot.proposals {
             let Some(most) = self.charge_of(proposal) else { continue };
             let account = self.origins.entry(proposal.id.origin).or_default();
             let work = account.released.remove(&proposal.id).map_or(most, |(work, _)| work);

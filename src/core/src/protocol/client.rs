@@ -111,8 +111,8 @@ pub struct ClientSetup {
     ///
     /// It is passed separately because a client does not have the replicas' options.
     pub max_command_bytes: usize,
-    /// The most [work](crate::StateMachine::work_of) that a command has in any state. Replicas ignore a request whose
-    /// commands have too much work together.
+    /// The most [work](crate::StateMachine::work_of) that a command has in any state. The commands of one request have at most
+    /// [`MAX_WORK`](crate::machine::MAX_WORK) together.
     pub work_of: fn(&Bytes) -> usize,
 }
 

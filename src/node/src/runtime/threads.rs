@@ -1,7 +1,7 @@
 //! The threads for work that blocks or takes a long time: the log, segment and snapshot threads.
 //!
 //! Each thread drives one loop of the engine, which makes the decisions, and has one queue. The queues are unbounded
-//! channels, but their content is limited at its source: requests by the handle's permits, records and slots by the
+//! channels, but their content is limited at its source: requests by their server's admission, records and slots by the
 //! sequencer's backlog limits, and pieces and reads of records by the protocol's windows.
 
 use std::path::Path;

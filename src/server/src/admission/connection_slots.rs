@@ -9,7 +9,7 @@
 //! idle connection is closed for no other reason.
 //!
 //! Connections also share a limit on the memory for their calls. When little is left, connections that hold much are
-//! read slowly, and large results of reads [wait for room](ConnectionMemory::reserve). When the limit is exceeded, the
+//! read slowly, and large requests and results [wait for room](ConnectionMemory::reserve). When the limit is exceeded, the
 //! address that holds the most memory loses its largest connection. Members have
 //! [accounts of their own](super::members) instead.
 
@@ -73,6 +73,9 @@ const MUCH_BYTES: usize = 1 << 20;
 
 /// How long a large result waits for memory that other calls hold.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a large request waits for such memory. Its data keeps arriving in the meantime.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Limits the number of open connections, and their memory, across all ports of a process. Each connection occupies one
 /// slot.
@@ -404,20 +407,20 @@ impl ConnectionMemory {
         (room, self.hold(bytes))
     }
 
-    /// Waits until enough connections have closed that the memory which is counted can be allocated. A member does not wait
-    /// for the memory of clients.
-    pub(crate) async fn wait_until_within_limit(&self) {
-        if self.state.account.get().is_none() {
-            self.wait_for_memory(0, self.slots.limit(), Duration::ZERO).await;
+    /// Waits until `bytes` of memory are available for a large request. If the memory is still in use after
+    /// [`REQUEST_TIMEOUT`], the address that holds the most memory loses a connection. Members and the operator do not wait.
+    pub(crate) async fn wait_for_request(&self, bytes: usize) {
+        if !self.state.is_kept.load(Ordering::Acquire) {
+            self.wait_for_memory(bytes, self.slots.limit(), REQUEST_TIMEOUT).await;
         }
     }
 
     /// Waits until all connections would hold at `most` this many bytes with `more` bytes. Closes connections to that end
-    /// once `patience` has passed.
+    /// once `patience` has passed, and ends if this connection is among them.
     async fn wait_for_memory(&self, more: usize, most: usize, patience: Duration) {
         let slots = &self.slots;
         let mut next_eviction = Instant::now() + patience;
-        while slots.0.held.load(Ordering::Relaxed) + more > most {
+        while slots.0.held.load(Ordering::Relaxed) + more > most && !self.is_evicted() {
             if Instant::now() >= next_eviction {
                 slots.lock().evict_largest(slots.limit());
                 // The calls of that connection need time to free their memory.
@@ -448,11 +451,6 @@ impl HeldMemory {
     /// Whether all connections together hold less than a quarter of their memory limit.
     pub(crate) fn is_plentiful(&self) -> bool {
         self.memory.slots.is_plentiful_with(0)
-    }
-
-    /// The memory of the connection that holds these bytes.
-    pub(crate) fn memory(&self) -> ConnectionMemory {
-        self.memory.clone()
     }
 
     /// Adds `bytes` to the memory that is held.
@@ -530,7 +528,7 @@ mod tests {
             slot.charge_to(accounts.of(consensusctl_core::NodeId(id)));
             slot
         };
-        let is_open = |slot: &ConnectionSlot| !slot.memory().hold(1).memory().is_evicted();
+        let is_open = |slot: &ConnectionSlot| !slot.memory().is_evicted();
         let client = slots.take(CALLER).await;
         let honest = connect(1).await;
         let greedy = futures_util::future::join_all((0..20).map(|_| connect(2))).await;

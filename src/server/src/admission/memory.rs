@@ -124,36 +124,35 @@ pub(crate) fn count_request(
         return (request, held);
     }
     let (parts, body) = request.into_parts();
-    let state = (body, ArrivingMessages::new(is_grpc, max_bytes), Arc::clone(&held), Some(authenticated));
-    let frames =
-        stream::try_unfold(state, move |(mut body, mut messages, held, mut authenticated)| async move {
-            let Some(frame) = body.frame().await.transpose()? else { return Ok::<_, axum::BoxError>(None) };
-            let counted = messages.largest;
-            if let Some(data) = frame.data_ref() {
-                messages.advance(data);
-            }
-            let hold = |bytes| held.lock().expect("no panic while the lock is held").set(fixed + bytes);
-            if let Some(authenticated) =
-                authenticated.take_if(|_| messages.longest > MAX_UNAUTHENTICATED_BYTES)
-            {
-                hold(messages.largest.min(2 * MAX_UNAUTHENTICATED_BYTES + INFLATER_BYTES));
-                // In a task, because a stream that is blocked on sending would keep its permit of the login throttle
-                // forever.
-                let mut task = JoinSet::new();
-                task.spawn(authenticated);
-                task.join_next().await.transpose()?.transpose()?;
-            }
-            hold(messages.largest);
-            let memory = held.lock().expect("no panic while the lock is held").memory();
-            if messages.largest > counted + MAX_UNAUTHENTICATED_BYTES {
-                memory.wait_until_within_limit().await;
-            }
-            // Otherwise, all compressed messages that have already arrived would still be inflated.
-            if memory.is_evicted() {
-                return Err(Status::unavailable("the connection is being closed to make room").into());
-            }
-            Ok(Some((frame, (body, messages, held, authenticated))))
-        });
+    let messages = ArrivingMessages::new(is_grpc, max_bytes);
+    let state = (body, messages, Arc::clone(&held), memory.clone(), Some(authenticated));
+    let frames = stream::try_unfold(state, move |state| async move {
+        let (mut body, mut messages, held, memory, mut authenticated) = state;
+        let Some(frame) = body.frame().await.transpose()? else { return Ok::<_, axum::BoxError>(None) };
+        let counted = messages.largest;
+        if let Some(data) = frame.data_ref() {
+            messages.advance(data);
+        }
+        let count = |bytes| held.lock().expect("no panic while the lock is held").set(fixed + bytes);
+        // While the frame waits, it and the inflater take memory, but the message does not.
+        let waiting = messages.largest.min(counted + MAX_UNAUTHENTICATED_BYTES + INFLATER_BYTES);
+        count(waiting);
+        if let Some(authenticated) = authenticated.take_if(|_| messages.longest > MAX_UNAUTHENTICATED_BYTES) {
+            // In a task, because a stream that is blocked on sending would keep its permit of the login throttle forever.
+            let mut task = JoinSet::new();
+            task.spawn(authenticated);
+            task.join_next().await.transpose()?.transpose()?;
+        }
+        if messages.largest > waiting {
+            memory.wait_for_request(messages.largest - waiting).await;
+            count(messages.largest);
+        }
+        // Otherwise, all compressed messages that have already arrived would still be inflated.
+        if memory.is_evicted() {
+            return Err(Status::unavailable("the connection is being closed to make room").into());
+        }
+        Ok(Some((frame, (body, messages, held, memory, authenticated))))
+    });
     (Request::from_parts(parts, Body::new(StreamBody::new(frames.fuse()))), held)
 }
 
@@ -450,6 +449,8 @@ impl ArrivingMessages {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt as _;
+
     use super::*;
     use crate::admission::connection_slots::ConnectionSlots;
     use crate::admission::members::MemberAccounts;
@@ -471,7 +472,7 @@ mod tests {
         assert!(memory.is_evicted());
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_large_message_is_passed_on_only_when_there_is_memory_for_all_of_it() {
         const LENGTH: usize = 1 << 20;
         let slots = ConnectionSlots::new(2);
@@ -482,6 +483,8 @@ mod tests {
         let (request, _held) = count_request(request, true, LENGTH, &caller.memory(), async { Ok(()) });
         let mut body = request.into_body();
         let mut frame = body.frame();
+        assert!((&mut frame).now_or_never().is_none());
+        assert!(!hoarder.memory().is_evicted(), "its calls may be about to end");
         tokio::select! {
             biased;
             _ = &mut frame => panic!("the library would allocate the message"),

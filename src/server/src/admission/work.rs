@@ -140,7 +140,8 @@ impl Work {
 #[cfg(test)]
 mod tests {
     use consensusctl_kv::{
-        DeleteRangeRequest, LeaseOp, PutRequest, RangeRequest, TxnOp, TxnRequest, UNCOUNTED, expensive_work,
+        DeleteRangeRequest, LeaseOp, MAX_RENEWALS, PutRequest, RangeRequest, TxnOp, TxnRequest, UNCOUNTED,
+        expensive_work,
     };
     use futures_util::FutureExt as _;
 
@@ -194,7 +195,7 @@ mod tests {
             (Op::Put(keep.clone()), [128, 128]),
             (Op::DeleteRange(delete.clone()), [4, 4]),
             (Op::Lease(LeaseOp::List), [64, 4]),
-            (Op::Lease(LeaseOp::KeepAlive(vec![1; 1024])), [4, 4]),
+            (Op::Lease(LeaseOp::KeepAlive(vec![1; MAX_RENEWALS + 1])), [1, 1]),
             (nested(vec![TxnOp::Put(put.clone()); 128]), [32, 32]),
             (nested(vec![TxnOp::Put(keep); 128]), [1, 1]),
             (nested(vec![TxnOp::Put(put), TxnOp::Range(scan.clone())]), [4, 4]),

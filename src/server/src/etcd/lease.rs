@@ -7,7 +7,7 @@ use consensusctl_client::proto::Header;
 use consensusctl_client::proto::pb::etcdserverpb as pb;
 use consensusctl_client::proto::pb::etcdserverpb::lease_server::Lease;
 use consensusctl_kv::{
-    self as kv, Command, KvError, LeaseInfo, LeaseOp, LeaseResponse, LeaseResult, Op, Renewal,
+    self as kv, Command, KvError, LeaseInfo, LeaseOp, LeaseResponse, LeaseResult, MAX_RENEWALS, Op, Renewal,
 };
 use futures_util::future::{OptionFuture, join_all};
 use futures_util::stream::{BoxStream, unfold};
@@ -21,7 +21,6 @@ use crate::admission::connection_slots::HeldMemory;
 use crate::admission::stream_limit::{Share, StreamHolder};
 use crate::admission::work::Lane;
 use crate::api::errors::{mismatch, stopped, store_error_of};
-use crate::node::renewals::MAX_RENEWALS;
 use crate::service::SharedService;
 use crate::service::caller::Caller;
 

@@ -5,15 +5,12 @@
 
 use consensusctl_client::proto::pb::control::{RenewLeasesRequest, RenewLeasesResponse};
 use consensusctl_core::{Decode as _, Encode as _, FaultModel};
-use consensusctl_kv::{Action, AuthOp, Command, Credential, LeaseOp, Op, Payload, Read, Reply};
+use consensusctl_kv::{Action, AuthOp, Command, Credential, LeaseOp, MAX_RENEWALS, Op, Payload, Read, Reply};
 use tokio::time::timeout;
 use tonic::Status;
 
 use super::Handle;
 use crate::api::errors::node_error;
-
-/// The maximum number of keep-alives that are combined into one replicated command.
-pub(crate) const MAX_RENEWALS: usize = 4096;
 
 /// Whether the leader would execute `command` for another member.
 pub(crate) fn is_renewal(command: &Command) -> bool {

@@ -148,7 +148,7 @@ impl Client {
         let signer = Signer::new(id, cluster_id, &keys);
         let checker = Checker::new(configurations, options);
         let fresh = Self::start(signer, incarnation, (retry, request_timeout), options, checker);
-        Self { contacts, work_of, ..fresh }
+        Self { work_of, contacts, ..fresh }
     }
 
     /// Creates a client with the given incarnation number and no pending commands.
