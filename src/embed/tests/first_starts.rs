@@ -9,6 +9,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use consensusctl_embed::{Cluster, Node, NodeOptions, Protocol, StateMachine};
+use consensusctl_wal::{EMBEDDED_DATA, PeerMarkers, RealDisk};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -60,6 +61,11 @@ async fn found(protocol: Protocol, size: u64, hosts: &Path) -> (Cluster, Vec<Nod
     }
     for node in &nodes {
         node.ready().await.unwrap();
+        // A quorum is ready before all members have met. A copy from that time is no witness for the others.
+        let data = hosts.join(node.id().to_string()).join(EMBEDDED_DATA);
+        while (PeerMarkers::read(&RealDisk, &data).unwrap().of.len() as u64) < size - 1 {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
     }
     (cluster, nodes)
 }
