@@ -76,9 +76,9 @@ pub(crate) fn max_past_reads(call_memory: usize) -> usize {
     (call_memory / MEMORY_PER_PAST_READ).clamp(1, 16)
 }
 
-/// How many snapshots a server may send at a time.
+/// How many snapshots a server may send at a time: at least two, so that a single backup is not near the limit.
 pub(super) fn max_snapshots(call_memory: usize) -> usize {
-    (call_memory / MEMORY_PER_SNAPSHOT).clamp(1, 4)
+    (call_memory / MEMORY_PER_SNAPSHOT).clamp(2, 4)
 }
 
 /// How many streams of watches, of keep-alives and of observers a server may have, each.
@@ -166,6 +166,12 @@ mod tests {
     fn eight_gibibytes_serve_twenty_thousand_watch_streams_without_a_warning() {
         let capacity = max_streams(default_call_memory(8 << 30)) as u64;
         assert!(!Usage { used: 20_000, capacity }.is_near_limit());
+    }
+
+    #[test]
+    fn a_single_backup_causes_no_warning() {
+        let capacity = max_snapshots(MIN_CALL_MEMORY as usize) as u64;
+        assert!(!Usage { used: 1, capacity }.is_near_limit());
     }
 
     #[test]
