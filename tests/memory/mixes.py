@@ -32,6 +32,8 @@ MAX_KEYS = 200_000
 MAX_CROWD_BYTES = 512 << 20
 # How many different requests a crowd sends.
 VARIANTS = 16
+# How many transactions begin with a put, so that their reads, too, go through the log.
+WRITING_SHARE = 0.4
 
 
 class Contents(NamedTuple):
@@ -148,6 +150,8 @@ class _Request:
             self.room = MAX_REQUEST_BYTES // 3 // count
             elements.append(self.draw(field.message_type))
         self.room = MAX_REQUEST_BYTES
+        if field.name == "success" and count > 1 and shape < WRITING_SHARE:
+            elements[0] = {"request_put": {"key": b"written"}}
         return elements
 
     def _draw_by_name(self, name: str) -> bytes | int:

@@ -48,7 +48,7 @@ pub fn apply_slot<M: StateMachine>(
         machine.reconfigure(configuration, fault_model);
     }
     machine.begin_slot(slot.index);
-    let mut context = Context { clients, reply_bytes: 0 };
+    let mut context = Context::new(clients);
     let mut results = Vec::with_capacity(slot.proposals.len());
     for proposal in &slot.proposals {
         if let RequestStatus::Executed(outcome) = context.clients.request_status(proposal.id) {
@@ -57,8 +57,7 @@ pub fn apply_slot<M: StateMachine>(
             continue;
         }
         let reply = machine.apply(proposal, &mut context);
-        let encoded = context.clients.record(proposal.id, || reply.to_bytes());
-        context.reply_bytes += encoded.as_ref().map_or(0, Bytes::len);
+        let encoded = context.record(proposal.id, &reply);
         observer.on_applied(machine);
         observer.on_reply(slot.index, proposal, &reply);
         results.push((proposal.id, ApplyResult::Now { reply, encoded }));

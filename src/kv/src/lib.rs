@@ -104,6 +104,7 @@
 
 mod apply;
 mod auth;
+mod budget;
 mod codec;
 mod config;
 mod hash;

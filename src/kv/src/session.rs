@@ -131,9 +131,9 @@ impl Sessions {
     }
 
     /// Keeps the reply of a command that was executed.
-    pub(crate) fn executed(&mut self, tag: SessionTag, reply: &Reply, config: &StoreConfig) {
+    pub(crate) fn executed(&mut self, tag: SessionTag, reply: Option<&Reply>, config: &StoreConfig) {
         if let Some(session) = self.table.get_mut(&tag.session) {
-            session.replies.executed(tag.sequence, reply.to_bytes(), limits(config));
+            session.replies.executed(tag.sequence, reply.map(Reply::to_bytes), limits(config));
             // The command itself may have had it computed.
             session.digest = None;
         }

@@ -10,6 +10,7 @@ use crate::apply;
 use crate::apply::txn;
 use crate::auth::Auth;
 use crate::auth::authorize::authorize;
+use crate::budget::Budget;
 use crate::hash::{Domain, Hasher};
 use crate::maintenance::alarm::Alarms;
 use crate::maintenance::quota::{Quota, exceeds};
@@ -21,7 +22,6 @@ use crate::mvcc::{Mvcc, Sweep};
 use crate::session::{Admission, Sessions};
 use crate::snapshot::StoreSnapshot;
 use crate::types::interval::{Interval, KeyRange};
-use crate::types::response::Budget;
 use crate::types::token::DelegationVerifier;
 use crate::types::validate::check;
 use crate::{
@@ -39,9 +39,6 @@ const QUOTA_PER_LEASE: u64 = 1 << 10;
 
 /// How many leases even the smallest quota allows.
 const MIN_LEASES: u64 = 10_000;
-
-/// How large a result of a read even the smallest quota allows, in bytes.
-const MIN_READ_BYTES: u64 = 16 << 20;
 
 /// How many users can have a pinned snapshot. Each snapshot keeps overwritten values in memory.
 const MAX_PINNED: usize = 4;
@@ -235,7 +232,7 @@ impl Store {
             op => self.execute_admitted(op, user, context),
         };
         if let Some(tag) = command.session {
-            self.sessions.executed(tag, &reply, &self.config);
+            self.sessions.executed(tag, context.withholds.is_none().then_some(&reply), &self.config);
         }
         reply
     }
@@ -390,24 +387,18 @@ impl Store {
         self.authenticate_and_authorize(credential, None, op)?;
         match op {
             Op::Range(range) => self.range(range).map(Response::Range),
-            op if op.is_read_only() => self.clone_for_read().execute_unordered(op),
+            op if op.is_read_only() => self.clone().execute_unordered(op),
             _ => Err(KvError::Malformed),
         }
     }
 
-    /// A copy of the store on which to execute a read.
-    ///
-    /// A transaction can read the same keys many times. The nodes' memory is sized for the quota, so its result may not
-    /// exceed that. Commands in the log have no such limit, because logs of earlier releases must give the same results.
-    fn clone_for_read(&self) -> Self {
-        let by_quota = self.quota().map_or(u64::MAX, |quota| quota.max(self.memory()).max(MIN_READ_BYTES));
-        let mut copy = self.clone();
-        copy.config.max_result_bytes = by_quota.min(self.config.max_result_bytes as u64) as usize;
-        copy
+    /// The limits of a command. The store is larger than its quota if the quota was lowered.
+    fn budget(&self) -> Budget {
+        Budget::new(&self.config, self.quota().map_or(u64::MAX, |quota| quota.max(self.memory())))
     }
 
     fn execute_unordered(&mut self, op: &Op) -> Reply {
-        self.execute_admitted(op, None, &mut Context { clients: &mut ClientTable::default(), reply_bytes: 0 })
+        self.execute_admitted(op, None, &mut Context::new(&mut ClientTable::default()))
     }
 
     fn execute_admitted(&mut self, op: &Op, user: Option<&str>, context: &mut Context<'_>) -> Reply {
@@ -422,22 +413,18 @@ impl Store {
         let before = op.may_be_undone().then(|| self.mvcc.clone());
         let was_settled = self.is_settled();
         let can_be_refused = before.is_some() || op.is_read_only();
-        // Under BFT, every replica holds all replies of a slot.
-        let most = self.config.max_result_bytes;
-        let room = most.saturating_sub(context.reply_bytes).max(self.config.small_result_bytes());
-        let fitting = |response: Response| match response.bytes() {
-            bytes if bytes > most => Err(KvError::ResultTooLarge),
-            bytes if bytes > room && can_be_refused => Err(KvError::SlotResultsTooLarge),
-            _ => Ok(response),
-        };
-        let reply = self.execute_checked(op, user, context.clients).and_then(fitting);
-        probe!(Cft, "a write is undone because its result is too large", if before.as_ref().is_some_and(|before| before.revision < self.mvcc.revision) && reply.is_err());
+        let revision = self.mvcc.revision;
+        let mut budget = self.budget();
+        let reply = self
+            .execute_checked(op, user, context.clients, &mut budget)
+            .and_then(|response| budget.fit(response, can_be_refused, context));
+        probe!(Cft, "a write is undone because its result is too large", if before.is_some() && revision < self.mvcc.revision && reply.is_err());
         match (&reply, before) {
             (Ok(_), _) => self.settle_own_deletions(was_settled),
             (Err(_), Some(before)) => self.mvcc = before,
             (Err(_), None) => {}
         }
-        reply
+        if can_be_refused { budget.send(reply?, revision < self.mvcc.revision, context) } else { reply }
     }
 
     /// Does a limited amount of cleanup for the keys that a command has just deleted.
@@ -450,22 +437,28 @@ impl Store {
         }
     }
 
-    fn execute_checked(&mut self, op: &Op, user: Option<&str>, clients: &mut ClientTable) -> Reply {
+    fn execute_checked(
+        &mut self,
+        op: &Op,
+        user: Option<&str>,
+        clients: &mut ClientTable,
+        budget: &mut Budget,
+    ) -> Reply {
         match op {
             Op::Range(request) => self.range(request).map(Response::Range),
             Op::Put(request) => {
                 let mut writer = self.mvcc.write();
-                let response = apply::put(&mut writer, request, &mut Budget::new(&self.config))?;
+                let response = apply::put(&mut writer, request, budget)?;
                 writer.finish();
                 Ok(Response::Put(response))
             }
             Op::DeleteRange(request) => {
                 let mut writer = self.mvcc.write();
-                let response = apply::delete_range(&mut writer, request, &mut Budget::new(&self.config))?;
+                let response = apply::delete_range(&mut writer, request, budget)?;
                 writer.finish();
                 Ok(Response::DeleteRange(response))
             }
-            Op::Txn(request) => txn::txn(&mut self.mvcc, request, Budget::new(&self.config)),
+            Op::Txn(request) => txn::txn(&mut self.mvcc, request, budget),
             Op::Compact(request) => {
                 self.compact(request.revision)?;
                 Ok(apply::continue_compaction(&mut self.mvcc, &self.config))
@@ -536,7 +529,7 @@ impl Store {
         if request.key.is_empty() {
             return Err(KvError::EmptyKey);
         }
-        apply::range(&self.mvcc, request, self.mvcc.revision, &mut Budget::new(&self.config))
+        apply::range(&self.mvcc, request, self.mvcc.revision, &mut self.budget())
     }
 
     /// The changes of the selected keys from revision `from` on, up to about `max_bytes`. The result

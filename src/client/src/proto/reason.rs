@@ -60,6 +60,7 @@ impl Reason {
             Self::Store(KvError::MemberNotFound) => "member-not-found",
             Self::Store(KvError::ResultTooLarge) => "result-too-large",
             Self::Store(KvError::SlotResultsTooLarge) => "slot-results-too-large",
+            Self::Store(KvError::ResultWithheld) => "result-withheld",
             Self::Store(KvError::Malformed) => "malformed-command",
             Self::Store(KvError::SessionExpired) => "session-expired",
             Self::Store(KvError::SessionReplyLost) => "session-reply-lost",

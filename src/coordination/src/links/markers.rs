@@ -245,7 +245,7 @@ mod tests {
     fn a_node_is_superseded_only_by_a_higher_incarnation_that_it_can_exceed() {
         for (incarnation, floor) in [(5, None), (6, Some(6)), (DataId::MAX_INCARNATION, None)] {
             let mut clients = ClientTable::default();
-            clients.record(RequestId { origin: NodeId(1), incarnation, counter: 1 }, bytes::Bytes::new);
+            clients.record(RequestId { origin: NodeId(1), incarnation, counter: 1 }, || None);
             assert_eq!(Markers::superseded(&clients, (NodeId(1), 5)), floor);
         }
     }

@@ -18,6 +18,7 @@
 //! `snapshot` and this file import each other, because [`StateMachine`] and [`Restore`] name each other's types.
 
 mod clients;
+mod context;
 mod divergence;
 mod hasher;
 mod reply_cache;
@@ -34,6 +35,7 @@ pub use clients::{
     ClientTable, INCARNATION_REPLY_BYTES, MAX_INCARNATIONS, REPLY_WINDOW, REQUEST_WINDOW, TablePart,
     TablePartId, TablePlace,
 };
+pub use context::Context;
 pub use divergence::Divergence;
 pub use hasher::Hasher;
 pub use reply_cache::{Lookup, ReplyCache, ReplyLimits};
@@ -213,18 +215,6 @@ pub trait StateMachine: Clone + Debug + Default + Send + Sync + 'static {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the state machine cannot decode the command")]
 pub struct UnknownCommand;
-
-/// What the engine knows while a command is applied.
-#[derive(Debug)]
-pub struct Context<'a> {
-    /// The table of the requests that were applied before this command. A command that takes a snapshot must include
-    /// this table.
-    pub clients: &'a mut ClientTable,
-    /// The total size of the replies to earlier commands in the current slot, in bytes.
-    ///
-    /// Always zero if replicas do not store their replies.
-    pub reply_bytes: usize,
-}
 
 /// The whole replicated state. It dereferences to its state machine.
 #[derive(Clone, Debug, Default)]

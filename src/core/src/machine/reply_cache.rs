@@ -67,9 +67,9 @@ impl ReplyCache {
         number.checked_add(limits.window).is_some_and(|edge| edge <= newest)
     }
 
-    /// Records that the request with this number was executed, and caches its reply within `limits`.
-    pub fn executed(&mut self, number: u64, reply: Bytes, limits: ReplyLimits) {
-        let reply = Some(reply).filter(|reply| reply.len() <= limits.reply_bytes);
+    /// Records that the request with this number was executed, and caches its reply, if any, within `limits`.
+    pub fn executed(&mut self, number: u64, reply: Option<Bytes>, limits: ReplyLimits) {
+        let reply = reply.filter(|reply| reply.len() <= limits.reply_bytes);
         self.bytes += reply.as_ref().map_or(0, Bytes::len);
         self.kept.insert(number, reply);
         self.hashed.remove(&(number / REPLIES_PER_BLOCK));
@@ -179,7 +179,7 @@ mod tests {
             let mut replies = ReplyCache::default();
             for (number, length, hash) in steps {
                 if matches!(replies.find(number, SMALL), Lookup::New) {
-                    replies.executed(number, vec![number as u8; length].into(), SMALL);
+                    replies.executed(number, Some(vec![number as u8; length].into()), SMALL);
                 }
                 if hash {
                     replies.digest();

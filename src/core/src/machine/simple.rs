@@ -270,7 +270,7 @@ mod tests {
                 counter: 3,
             });
             for id in ids {
-                state.clients.record(id, || Bytes::from_static(b"reply"));
+                state.clients.record(id, || Some(Bytes::from_static(b"reply")));
             }
             let snapshot = state.snapshot();
             assert_eq!(snapshot.pieces(), 4);
@@ -303,7 +303,7 @@ mod tests {
         {
             let id = RequestId { origin: NodeId(1), incarnation: 1, counter: 1 };
             let proposal = Proposal { id, time: crate::WallTime(0), command: bytes.into() };
-            let mut context = Context { clients: &mut state.clients, reply_bytes: 0 };
+            let mut context = Context::new(&mut state.clients);
             let reply = StateMachine::apply(&mut state.machine, &proposal, &mut context);
             assert_eq!(reply, is_known.then(Bytes::new).ok_or(UnknownCommand));
             assert_eq!(state.machine, Register::default());

@@ -505,7 +505,7 @@ fn proposal(origin: NodeId, command: &Command) -> Proposal {
 }
 
 fn apply(state: &mut State<Replicated>, proposal: &Proposal) -> Outcome {
-    let mut context = Context { clients: &mut state.clients, reply_bytes: 0 };
+    let mut context = Context::new(&mut state.clients);
     core::StateMachine::apply(&mut state.machine, proposal, &mut context)
 }
 

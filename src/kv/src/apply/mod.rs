@@ -6,12 +6,12 @@ use bytes::Bytes;
 
 use consensusctl_core::probe;
 
+use crate::budget::Budget;
 use crate::mvcc::effort::Effort;
 use crate::mvcc::lease::Grantee;
 use crate::mvcc::{Mvcc, Writer};
 use crate::types::interval::Interval;
 use crate::types::key::Key;
-use crate::types::response::Budget;
 use crate::{
     CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, ExpiryVote, KeyValue, KvError, LeaseInfo,
     LeaseOp, LeaseResponse, LeaseResult, PutRequest, PutResponse, RangeRequest, RangeResponse, Response,

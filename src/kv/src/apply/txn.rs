@@ -4,11 +4,12 @@
 use std::collections::BTreeMap;
 
 use super::{delete_range, put, range};
+use crate::budget::Budget;
 use crate::mvcc::bucket::HashPrefix;
 use crate::mvcc::effort::Effort;
 use crate::mvcc::{Mvcc, Writer};
 use crate::types::interval::Interval;
-use crate::types::response::{Budget, KeyValue, Response, TxnOpResponse, TxnResponse};
+use crate::types::response::{KeyValue, Response, TxnOpResponse, TxnResponse};
 use crate::{
     Compare, CompareResult, CompareTarget, DeleteRangeRequest, KvError, PutRequest, RangeRequest, TxnOp,
     TxnRequest,
@@ -30,15 +31,15 @@ enum BranchOp<'a> {
 
 /// Executes a transaction that [`check`](crate::types::validate::check) accepted. If the transaction exceeds its
 /// [`Budget`], the caller must undo its writes.
-pub(crate) fn txn(mvcc: &mut Mvcc, request: &TxnRequest, mut budget: Budget) -> Result<Response, KvError> {
-    let branch = decide(mvcc, request, &mut budget)?;
+pub(crate) fn txn(mvcc: &mut Mvcc, request: &TxnRequest, budget: &mut Budget) -> Result<Response, KvError> {
+    let branch = decide(mvcc, request, budget)?;
     branch.check_puts(mvcc)?;
     branch.check_ranges(mvcc)?;
     let effort = Effort::default();
     branch.count_writes(mvcc, &effort, &mut BTreeMap::new());
     budget.charge(effort.keys())?;
     let mut writer = mvcc.write();
-    let responses = branch.run(&mut writer, &mut budget);
+    let responses = branch.run(&mut writer, budget);
     assert!(
         matches!(responses, Ok(_) | Err(KvError::ResultTooLarge | KvError::TooManyOps)),
         "invariant 4: no operation of a checked transaction fails, because no put follows a delete of its key"
@@ -154,7 +155,9 @@ impl Branch<'_> {
         let run_step = |step: &BranchOp<'_>| {
             Ok(match step {
                 BranchOp::Range(request) => {
-                    TxnOpResponse::Range(range(writer.mvcc(), request, writer.current(), budget)?)
+                    let mut response = range(writer.mvcc(), request, writer.current(), budget)?;
+                    budget.drop_if_withheld(&mut response.kvs);
+                    TxnOpResponse::Range(response)
                 }
                 BranchOp::Put(request) => TxnOpResponse::Put(put(writer, request, budget)?),
                 BranchOp::DeleteRange(request) => {

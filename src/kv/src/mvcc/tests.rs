@@ -32,7 +32,7 @@ fn a_comparison_names_the_field_in_which_two_stores_differ() {
     let other = store_with(&[("a", "w")]).machine.mvcc;
     assert_eq!(after(&|_| ()), None);
     assert_eq!(after(&|it| it.applied = Index(9)), Some("applied"));
-    assert_eq!(after(&|it| it.sessions.executed(tag, &reply, &store.config)), Some("sessions"));
+    assert_eq!(after(&|it| it.sessions.executed(tag, Some(&reply), &store.config)), Some("sessions"));
     assert_eq!(after(&|it| it.mvcc.tree = other.tree.clone()), Some("tree"));
     assert_eq!(after(&|it| it.mvcc.leases.renewals += 1), Some("leases"));
     assert_eq!(after(&|it| it.mvcc.leases.detach(1, &Key::from(&b"a"[..]))), Some("leases"));

@@ -22,20 +22,10 @@ fn a_result_must_fit_into_the_rest_of_its_slot_unless_it_is_small() {
         // The key and the fields around the value count as 129 bytes.
         let mut store = store_with(&[("k", &"v".repeat(bytes - 129))]).machine;
         store.config.max_result_bytes = limit;
-        let mut context = Context { clients: &mut ClientTable::default(), reply_bytes };
+        let mut clients = ClientTable::default();
+        let mut context = Context { reply_bytes, ..Context::new(&mut clients) };
         assert_eq!(store.apply(&proposal, &mut context).err(), error, "{bytes} bytes");
     }
-}
-
-#[test]
-fn a_read_outside_the_log_builds_no_result_above_the_quota() {
-    let mut store = store_with(&[("k", &"v".repeat(1 << 20))]);
-    store.settings.insert(Setting::QuotaBytes, 20 << 20);
-    let reading =
-        |times| Op::Txn(TxnRequest { success: vec![TxnOp::Range(get("k")); times], ..TxnRequest::default() });
-    let error_of = |op: Op| store.read(&op.into()).err();
-    assert_eq!([19, 20].map(reading).map(error_of), [None, Some(KvError::ResultTooLarge)]);
-    assert!(store.execute(&reading(20)).is_ok(), "a command in the log gives the same result as ever");
 }
 
 #[test]

@@ -14,6 +14,7 @@ mod requests;
 mod sessions;
 mod size;
 mod snapshots;
+mod withheld;
 
 use bytes::Bytes;
 use consensusctl_core::machine::{ClientTable, Restore as _, Snapshot};

@@ -79,7 +79,7 @@ pub enum KvError {
     MemberNotFound,
     /// The result exceeds the size limit.
     #[error(
-        "the result exceeds the limit of {MIB} MiB, so nothing was changed; request fewer keys, or only the keys",
+        "the result exceeds the limit of {MIB} MiB or the quota, so nothing was changed; request fewer keys, or only the keys",
         MIB = MAX_RESULT_BYTES >> 20
     )]
     #[codec(tag = 11)]
@@ -153,6 +153,12 @@ pub enum KvError {
     /// There are too many users, roles and permissions.
     #[error("users, roles and permissions would take more than {KIB} KiB, which is the limit", KIB = MAX_AUTH_BYTES >> 10)]
     TooManyUsers,
+    /// The write was executed, but its result is too large for a store with this quota.
+    #[error(
+        "the write was executed, but its result does not fit into the quota: request fewer keys, or raise quota_bytes"
+    )]
+    #[codec(tag = 37)]
+    ResultWithheld,
 }
 
 /// The kind of an error. Each corresponds to a gRPC status code.
@@ -178,7 +184,7 @@ pub enum ErrorClass {
 
 impl KvError {
     /// All errors.
-    pub const ALL: [Self; 37] = [
+    pub const ALL: [Self; 38] = [
         Self::EmptyKey,
         Self::KeyNotFound,
         Self::ValueProvided,
@@ -216,6 +222,7 @@ impl KvError {
         Self::InvalidAuthToken,
         Self::InvalidAuthMgmt,
         Self::TooManyUsers,
+        Self::ResultWithheld,
     ];
 
     /// The kind of the error.
@@ -243,6 +250,7 @@ impl KvError {
             Self::InvalidAuthToken => ErrorClass::Unauthenticated,
             Self::Corrupt => ErrorClass::DataLoss,
             Self::LeaseExists
+            | Self::ResultWithheld
             | Self::SessionExpired
             | Self::SessionReplyLost
             | Self::SessionSequenceTooOld
@@ -269,6 +277,12 @@ impl KvError {
     /// If the command was retried, the guarantee extends to all earlier attempts, unless the error is a
     /// [denial](Self::is_denial).
     pub fn never_executed(self) -> bool {
-        !matches!(self, Self::SessionExpired | Self::SessionReplyLost | Self::SessionSequenceTooOld)
+        !matches!(
+            self,
+            Self::SessionExpired
+                | Self::SessionReplyLost
+                | Self::SessionSequenceTooOld
+                | Self::ResultWithheld
+        )
     }
 }

@@ -2,7 +2,7 @@
 //! the only field that honest replicas agree on.
 
 use bytes::Bytes;
-use consensusctl_core::{Decode, Digest, Encode, probe};
+use consensusctl_core::{Decode, Digest, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::auth::AuthResult;
@@ -100,7 +100,7 @@ impl TxnResponse {
 }
 
 /// An upper bound in bytes for the fields around keys and values: numbers, lengths, tags.
-const FIXED_BYTES: usize = 64;
+pub(crate) const FIXED_BYTES: usize = 64;
 
 fn bytes_of(kvs: &[KeyValue]) -> usize {
     FIXED_BYTES + kvs.iter().map(KeyValue::bytes).sum::<usize>()
@@ -114,58 +114,6 @@ impl KeyValue {
     /// How many bytes the key-value pair counts towards the size of a result.
     pub fn bytes(&self) -> usize {
         FIXED_BYTES + self.key.len() + self.value.len()
-    }
-}
-
-/// The remaining limits of a command: the size of its result, and the number of keys that it may examine. The limits
-/// stop a command before it builds a huge result or scans the store many times.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Budget {
-    /// What is left of [`MAX_RESULT_BYTES`].
-    bytes: usize,
-    /// The number of keys in the largest range examined so far.
-    largest: usize,
-    /// The number of keys examined so far, apart from the keys of the largest range.
-    examined: usize,
-    max_examined: usize,
-}
-
-impl Budget {
-    pub(crate) fn new(config: &crate::StoreConfig) -> Self {
-        Self { bytes: config.max_result_bytes, largest: 0, examined: 0, max_examined: config.max_examined }
-    }
-
-    /// Counts the keys that a range or a comparison has examined.
-    pub(crate) fn examine(&mut self, keys: usize) -> Result<(), KvError> {
-        let charged = keys.min(self.largest);
-        self.largest = keys.max(self.largest);
-        self.charge(charged)
-    }
-
-    /// Counts work that equals the examination of this many keys, even if it is more than any range has caused.
-    pub(crate) fn charge(&mut self, keys: usize) -> Result<(), KvError> {
-        self.examined += keys;
-        probe!("a transaction examines too many keys", if self.examined > self.max_examined);
-        if self.examined > self.max_examined { Err(KvError::TooManyOps) } else { Ok(()) }
-    }
-
-    /// Deducts the size of `kv` from the remaining result size, and returns `kv`. Fails if the result becomes too
-    /// large.
-    pub(crate) fn spend(&mut self, kv: KeyValue) -> Result<KeyValue, KvError> {
-        self.count(&kv, true).map(|()| kv)
-    }
-
-    /// Deducts a key from the remaining result size, and also its value if `with_value` is set. Fails if the result
-    /// becomes too large.
-    pub(crate) fn count(&mut self, kv: &KeyValue, with_value: bool) -> Result<(), KvError> {
-        let bytes = kv.bytes() - if with_value { 0 } else { kv.value.len() };
-        self.bytes = self.bytes.checked_sub(bytes).ok_or(KvError::ResultTooLarge)?;
-        Ok(())
-    }
-
-    /// The smallest number of key-value pairs that is certain to exceed the remaining result size.
-    pub(crate) fn too_many(self) -> usize {
-        self.bytes / FIXED_BYTES + 1
     }
 }
 

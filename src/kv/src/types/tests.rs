@@ -117,11 +117,19 @@ fn the_size_of_a_response_is_pinned_and_covers_its_encoding() {
 }
 
 #[test]
-fn only_denials_and_errors_of_sessions_leave_earlier_attempts_open() {
+fn only_denials_errors_of_sessions_and_withheld_results_leave_earlier_attempts_open() {
     let denials: Vec<_> = KvError::ALL.into_iter().filter(|error| error.is_denial()).collect();
     assert_eq!(denials, [KvError::UserEmpty, KvError::PermissionDenied, KvError::InvalidAuthToken]);
     let unknown: Vec<_> = KvError::ALL.into_iter().filter(|error| !error.never_executed()).collect();
-    assert_eq!(unknown, [KvError::SessionExpired, KvError::SessionReplyLost, KvError::SessionSequenceTooOld]);
+    assert_eq!(
+        unknown,
+        [
+            KvError::SessionExpired,
+            KvError::SessionReplyLost,
+            KvError::SessionSequenceTooOld,
+            KvError::ResultWithheld
+        ]
+    );
 }
 
 #[test]

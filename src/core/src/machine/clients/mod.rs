@@ -86,8 +86,8 @@ impl ClientTable {
         }
     }
 
-    /// Marks a new request as applied. If replies are kept, encodes and returns the request's reply.
-    pub fn record(&mut self, id: RequestId, encode_reply: impl FnOnce() -> Bytes) -> Option<Bytes> {
+    /// Marks a new request as applied. If replies are kept, encodes and returns the request's reply, if it has one.
+    pub fn record(&mut self, id: RequestId, encode_reply: impl FnOnce() -> Option<Bytes>) -> Option<Bytes> {
         match &mut self.0 {
             Table::Ids(ids) => {
                 assert!(ids.admit(id), "a request is applied only once");
@@ -96,7 +96,7 @@ impl ClientTable {
             Table::Replies(table) => {
                 let encoded = encode_reply();
                 table.executed(id, encoded.clone());
-                Some(encoded)
+                encoded
             }
         }
     }

@@ -89,7 +89,7 @@ impl ReplyTable {
     }
 
     /// Marks a request as executed, with its reply.
-    pub(super) fn executed(&mut self, id: RequestId, reply: Bytes) {
+    pub(super) fn executed(&mut self, id: RequestId, reply: Option<Bytes>) {
         let origin = self.origins.entry(id.origin).or_default();
         origin.executed(id.incarnation, id.counter, reply);
     }
@@ -243,7 +243,7 @@ impl Origin {
         }
     }
 
-    fn executed(&mut self, incarnation: u64, counter: u64, reply: Bytes) {
+    fn executed(&mut self, incarnation: u64, counter: u64, reply: Option<Bytes>) {
         self.uses += 1;
         self.digest = None;
         let state = self.incarnations.entry(incarnation).or_default();

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use consensusctl_core::machine::Context;
 use consensusctl_core::{
-    Committed, Decode as _, Encode as _, FaultModel, Index, Proposal, RequestStatus, State, StateMachine as _,
+    Committed, Decode as _, FaultModel, Index, Proposal, RequestStatus, State, StateMachine as _,
 };
 
 use crate::mvcc::history::VALUE_MEMORY;
@@ -48,14 +48,13 @@ pub fn replay(
         store.reconfigure(configuration, fault_model);
     }
     store.begin_slot(slot.index);
-    let mut context = Context { clients, reply_bytes: 0 };
+    let mut context = Context::new(clients);
     for proposal in &slot.proposals {
         if context.clients.request_status(proposal.id) != RequestStatus::NotExecuted {
             continue;
         }
         let reply = apply(store, proposal, &mut context, leases)?;
-        let encoded = context.clients.record(proposal.id, || reply.to_bytes());
-        context.reply_bytes += encoded.as_ref().map_or(0, Bytes::len);
+        context.record(proposal.id, &reply);
     }
     if let Some(configuration) = &slot.configuration {
         clients.set_keys(&configuration.keys);
@@ -126,7 +125,7 @@ fn most_examined(txn: &TxnRequest, keys: usize) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use consensusctl_core::{Epoch, NodeId, RequestId, WallTime};
+    use consensusctl_core::{Encode as _, Epoch, NodeId, RequestId, WallTime};
 
     use super::*;
     use crate::{Command, Compare, CompareResult, CompareTarget, PutRequest};
