@@ -384,8 +384,11 @@ impl ConnectionMemory {
     /// Waits until a result may be sent in pages. Only a process with little memory makes such results take turns, because a
     /// few pages of each would fill that memory.
     pub(crate) async fn reserve_for_pages(&self) -> Option<Room> {
-        let bytes = self.max_result_bytes();
-        if bytes == MAX_RESULT_BYTES { None } else { Some(self.take_turn(bytes).await) }
+        if self.max_result_bytes() == MAX_RESULT_BYTES {
+            return None;
+        }
+        // Half of the queue, so that one slow reader holds up no other result.
+        Some(self.take_turn(self.slots.limit() / 8).await)
     }
 
     /// Waits in the queue of large results.
@@ -594,6 +597,17 @@ mod tests {
         let memory = reader.memory();
         tokio::join!(memory.reserve(1 << 20), closing);
         assert!(began.elapsed() >= MEMORY_TIMEOUT);
+    }
+
+    #[tokio::test]
+    async fn one_result_in_pages_keeps_no_other_result_waiting() {
+        let slots = ConnectionSlots::new(2);
+        slots.0.limit.store(32 << 20, Ordering::Relaxed);
+        let connections = [slots.take(CALLER).await, slots.take(CALLER).await];
+        let [slow, other] = connections.each_ref().map(ConnectionSlot::memory);
+        let room = slow.reserve_for_pages().await;
+        assert!(room.is_some());
+        assert!(futures_util::FutureExt::now_or_never(other.take_turn(1 << 20)).is_some());
     }
 
     #[tokio::test]

@@ -19,9 +19,9 @@ use super::key_turns::{KeyTurns, Turn};
 use super::wait_queue::{acquire, lease_for, read, run};
 use crate::admission::stream_limit::StreamHolder;
 use crate::api::errors::store_error_of;
+use crate::node::fanout::Subscriber;
 use crate::service::SharedService;
 use crate::service::caller::Caller;
-use crate::service::subscription::Subscription;
 
 /// Serves etcd's `Election`.
 #[derive(Clone)]
@@ -91,12 +91,12 @@ impl Election for ElectionService {
         let holder = StreamHolder::new(self.service.flow(&caller).await?);
         let permit = self.service.admission.streams.observers.take(&holder)?;
         let queue = WaitQueue::new(&request.into_inner().name);
-        let subscription = Subscription::start(&self.service.upstream).await?;
+        let subscriber = self.service.upstream.subscribe().await?;
         let (responses, stream) = mpsc::channel(1);
         let service = Arc::clone(&self.service);
         tokio::spawn(async move {
             tokio::select! {
-                Err(status) = observe(&service, &caller, &queue, subscription, &responses) => {
+                Err(status) = observe(&service, &caller, &queue, subscriber, &responses) => {
                     // The client may be gone.
                     let _ = responses.send(Err(status)).await;
                 }
@@ -125,10 +125,10 @@ async fn observe(
     service: &SharedService,
     caller: &Caller,
     queue: &WaitQueue,
-    subscription: Subscription,
+    subscriber: Subscriber,
     responses: &mpsc::Sender<Result<LeaderResponse, Status>>,
 ) -> Result<(), Status> {
-    let _followed = subscription.follow(queue.keys().clone());
+    let _followed = subscriber.follow(queue.keys().clone());
     let mut reported = 0;
     let mut next_change = None;
     let mut held = caller.hold(0);
@@ -160,14 +160,14 @@ async fn observe(
         }
         let mut wakeup = queue.after_first(kvs.first(), revision);
         loop {
-            let (events, quiet) = subscription.look();
+            let (events, quiet) = subscriber.look();
             wakeup.skip(quiet);
             next_change = wakeup.first_change(&events);
             if wakeup.is_due(&events) {
                 break;
             }
             drop(events);
-            subscription.changed().await;
+            subscriber.changed().await;
         }
     }
 }

@@ -1,6 +1,7 @@
 //! etcd's `Lease` service.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::pin::pin;
 use std::sync::Arc;
 
 use consensusctl_client::proto::Header;
@@ -19,8 +20,7 @@ use super::stream_task::run_apart;
 use super::unary::{UnaryCall, serve};
 use crate::admission::connection_slots::HeldMemory;
 use crate::admission::stream_limit::{Share, StreamHolder};
-use crate::admission::work::Lane;
-use crate::api::errors::{mismatch, stopped, store_error_of};
+use crate::api::errors::{CallKind, mismatch, stopped, store_error_of};
 use crate::service::SharedService;
 use crate::service::caller::Caller;
 
@@ -171,10 +171,9 @@ impl UnaryCall for pb::LeaseTimeToLiveRequest {
             return Ok(pb::LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() });
         };
         let renewal = Renewal { number: renewal, lease: id, ttl };
-        let flow = service.flow(caller).await?;
-        // Other nodes are asked, which must not keep writes waiting.
-        let _permit = service.wait_in(Lane::Scans, &flow, 0, 0).await?;
-        let remaining = service.upstream.store.remaining_time(&service.access_of(caller), renewal).await?;
+        let access = service.access_of(caller);
+        let remaining = pin!(service.upstream.store.remaining_time(&access, renewal));
+        let remaining = service.until_deadline(metadata, CallKind::Read, remaining).await?;
         Ok(pb::LeaseTimeToLiveResponse {
             header,
             id,

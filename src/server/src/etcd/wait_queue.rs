@@ -14,9 +14,9 @@ use tonic::Status;
 
 use crate::admission::work::AnsweredBy;
 use crate::api::errors::{ExecuteResult, mismatch, stopped, store_error, too_large};
+use crate::node::fanout::Subscriber;
 use crate::service::SharedService;
 use crate::service::caller::Caller;
-use crate::service::subscription::Subscription;
 
 /// The time to live of leases that are created for callers without one, in seconds; the same as in etcd.
 const LEASE_TTL: i64 = 60;
@@ -87,7 +87,7 @@ async fn take_steps(
     reply_to: &mut oneshot::Sender<QueueAnswer>,
 ) -> QueueAnswer {
     let mut last_header = None;
-    let mut subscription = None;
+    let mut subscriber = None;
     loop {
         match call.step() {
             QueueStep::Enter(txn) => {
@@ -111,7 +111,7 @@ async fn take_steps(
             QueueStep::Wait(keys) => {
                 // Another client has chosen the key.
                 let _held = caller.hold(keys.key.len());
-                while_awaited(reply_to, wait(service, call, keys, &mut subscription)).await?;
+                while_awaited(reply_to, wait(service, call, keys, &mut subscriber)).await?;
             }
             QueueStep::Conflict => {
                 return Err(Status::unavailable("another call has just written this key: try again"));
@@ -137,20 +137,20 @@ async fn while_awaited<T>(
 }
 
 /// Passes the changes of `keys` to a lock or election call until the call can continue. Subscribes to the changes if
-/// `subscription` is still `None`.
+/// `subscriber` is still `None`.
 async fn wait(
     service: &SharedService,
     call: &mut QueueCall,
     keys: KeyRange,
-    subscription: &mut Option<Subscription>,
+    subscriber: &mut Option<Subscriber>,
 ) -> Result<(), Status> {
-    let subscription = match subscription {
+    let subscriber = match subscriber {
         Some(started) => started,
-        None => subscription.insert(Subscription::start(&service.upstream).await?),
+        None => subscriber.insert(service.upstream.subscribe().await?),
     };
-    let _followed = subscription.follow(keys);
-    while !call.on_changes(&subscription.look().0) {
-        subscription.changed().await;
+    let _followed = subscriber.follow(keys);
+    while !call.on_changes(&subscriber.look().0) {
+        subscriber.changed().await;
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! The changes of a node's store, for everyone who watches it.
 //!
 //! ```text
-//!  apply thread ──updates──► hub task ────► Fanout ─────► Subscription of each stream
+//!  apply thread ──updates──► hub task ────► Fanout ─────► Subscriber of each stream
 //!        └──────► query thread ───────── past changes ─────────►┘
 //! ```
 //!

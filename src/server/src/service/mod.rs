@@ -14,7 +14,6 @@ pub(crate) mod caller;
 mod calls;
 mod large_results;
 mod requests;
-pub(crate) mod subscription;
 
 use std::sync::Arc;
 

@@ -127,13 +127,7 @@ impl SharedService {
     ///
     /// Unanswered commands keep their permits until a shared read succeeds. So a call that needs the cluster fails when
     /// such a read fails. Otherwise, the call would wait for as long as there is no quorum.
-    pub(crate) async fn wait_in(
-        &self,
-        lane: Lane,
-        flow: &Flow,
-        units: usize,
-        bytes: usize,
-    ) -> Result<Permit, Status> {
+    async fn wait_in(&self, lane: Lane, flow: &Flow, units: usize, bytes: usize) -> Result<Permit, Status> {
         let failure = async { Box::pin(self.upstream.read_points.next_failure()).await };
         tokio::select! {
             biased;

@@ -27,6 +27,8 @@ use reports::Reporting;
 use store::StoreAccess;
 use tonic::Status;
 
+use crate::node::fanout::Subscriber;
+
 /// The backend through which a server reaches the store: a node's own replica, or a gateway's client of the cluster.
 pub(crate) struct Upstream {
     /// The name of this server in spans.
@@ -59,6 +61,13 @@ impl Upstream {
         let Some(replica) = &self.replica else { return Ok(()) };
         // In a box, because space for it would make every call larger.
         Box::pin(replica.catch_up(freshness)).await
+    }
+
+    /// Subscribes to the store's changes, and waits until they include all commands that were executed before this call.
+    pub(crate) async fn subscribe(&self) -> Result<Subscriber, Status> {
+        let subscriber = self.changes.subscribe();
+        self.changes.sync(&subscriber).await?;
+        Ok(subscriber)
     }
 
     /// Whether this server has found a fault in its files, and so executes nothing more.

@@ -47,9 +47,9 @@ use crate::admission::streams::WATCH_BYTES;
 use crate::api::errors::{stopped, store_error_of};
 use crate::api::frames::{ENCODING, failure, response_of, success};
 use crate::node::fanout::FollowedKeys;
+use crate::node::fanout::Subscriber;
 use crate::service::SharedService;
 use crate::service::caller::Caller;
-use crate::service::subscription::Subscription;
 
 /// How many later parts of a large message may wait in the connection's buffer.
 const BUFFERED_PARTS: usize = 2;
@@ -107,11 +107,11 @@ impl WatchService {
         let holder = StreamHolder::new(self.service.flow(&caller).await?);
         let permit = self.service.admission.streams.watches.take(&holder)?;
         let expires = self.service.end_of_streams(&caller).await?;
-        let subscription = Subscription::start(&self.service.upstream).await?;
+        let subscriber = self.service.upstream.subscribe().await?;
         let session = Box::new(WatchSession {
-            stream: WatchLoop::new(WatchLimits::default(), &subscription.look().0),
+            stream: WatchLoop::new(WatchLimits::default(), &subscriber.look().0),
             header: self.service.upstream.reports.stream_header(),
-            subscription,
+            subscriber,
             holder: holder.clone(),
             permits: BTreeMap::new(),
             requests: select_all([requests]),
@@ -191,7 +191,7 @@ type PendingCheck = Pin<Box<dyn Future<Output = Result<Result<WatchCheck, KvErro
 /// A stream of watches. It ends when it is dropped, because the client is gone.
 struct WatchSession {
     header: Header,
-    subscription: Subscription,
+    subscriber: Subscriber,
     stream: WatchLoop,
     /// The guards of each watch, by its id.
     permits: BTreeMap<i64, WatchGuards>,
@@ -296,7 +296,7 @@ impl WatchSession {
                 let is_scarce = self.queued.as_ref().is_some_and(|held| !held.is_plentiful());
                 let reads_store = is_scarce && self.service.upstream.replica.is_some();
                 watches.set_max_revision_bytes(if reads_store { WATCH_RESPONSE_BYTES } else { usize::MAX });
-                look(&self.subscription, watches)
+                look(&self.subscriber, watches)
             };
             match self.stream.step(latest) {
                 WatchStep::Send(response) => return Ok(response),
@@ -357,7 +357,7 @@ impl WatchSession {
     }
 
     fn events(&mut self) -> EventBuffer {
-        look(&self.subscription, &mut self.stream.watches)
+        look(&self.subscriber, &mut self.stream.watches)
     }
 
     /// Waits for the next event, and handles it.
@@ -380,7 +380,7 @@ impl WatchSession {
                     self.stream.watches.refuse(WatchError::Denied(why), &events);
                 }
             },
-            () = self.subscription.changed() => {}
+            () = self.subscriber.changed() => {}
             Some(read) = self.past.join_next() => {
                 let missed;
                 (missed, self.caught_up) = read.map_err(|error| Status::internal(error.to_string()))??;
@@ -422,7 +422,7 @@ impl WatchSession {
         let events = self.events();
         let check = WatchAccess::before_creating(request.keys.clone(), &events);
         let has_arrived = (1..=events.through()).contains(&request.start_revision);
-        let synced = (!has_arrived).then(|| self.subscription.sync());
+        let synced = (!has_arrived).then(|| self.service.upstream.changes.sync(&self.subscriber));
         let service = Arc::clone(&self.service);
         let caller = self.caller.clone();
         let admission = async move {
@@ -438,7 +438,7 @@ impl WatchSession {
     }
 
     fn create(&mut self, request: WatchRequest) {
-        let keys = self.subscription.follow(request.keys.clone());
+        let keys = self.subscriber.follow(request.keys.clone());
         let events = self.events();
         let bytes = memory_of(&request);
         let Some(permit) = self.service.admission.streams.watch_memory.take(&self.holder, bytes) else {
@@ -453,8 +453,8 @@ impl WatchSession {
 }
 
 /// Returns the latest changes, after moving `watches` past the revisions that do not concern them.
-fn look(subscription: &Subscription, watches: &mut Watches) -> EventBuffer {
-    let (events, quiet) = subscription.look();
+fn look(subscriber: &Subscriber, watches: &mut Watches) -> EventBuffer {
+    let (events, quiet) = subscriber.look();
     watches.skip(quiet);
     events
 }

@@ -24,6 +24,7 @@ use crate::api::errors::{CallKind, client_error, deadline_exceeded, store_error_
 use crate::api::flow::Flow;
 use crate::node::fanout::{Fanout, Subscriber};
 use crate::upstream::changes::{PastChanges, Synced};
+use crate::upstream::read_points::{ReadPoint, ReadPoints};
 
 /// How long a gateway waits for its feed of changes to catch up with the cluster's revision.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
@@ -181,15 +182,16 @@ impl Feed {
 
     /// Waits until the feed's `progress` includes everything that the cluster had executed before the call.
     ///
-    /// If the cluster `needs_login`, fails at once unless the gateway may watch.
-    pub(crate) fn sync(&self, mut progress: watch::Receiver<i64>, needs_login: bool) -> Synced {
+    /// If the cluster needs a login, fails at once unless the gateway may watch.
+    pub(crate) fn sync(&self, mut progress: watch::Receiver<i64>, read_points: Arc<ReadPoints>) -> Synced {
         let client = self.client.clone();
         Box::pin(async move {
-            if needs_login {
+            // Clients do not continue after an error that says that the gateway is busy.
+            let ReadPoint { auth, revision, .. } =
+                read_points.next().await.map_err(|_| deadline_exceeded(false, CallKind::Read))?;
+            if auth.enabled {
                 check_may_watch(&client).await?;
             }
-            // Clients do not continue after an error that says that the gateway is busy.
-            let revision = client.revision().await.map_err(|_| deadline_exceeded(false, CallKind::Read))?;
             let reached = timeout(SYNC_TIMEOUT, progress.wait_for(|through| *through >= revision)).await;
             match reached {
                 Ok(Ok(_)) => Ok(()),

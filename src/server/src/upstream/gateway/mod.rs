@@ -47,9 +47,9 @@ use super::read_points::ReadPoints;
 use super::reports::Reporting;
 use super::store::{CallerAccess, RequestTicket, StoreAccess};
 use crate::admission::connection_slots::{ConnectionMemory, ConnectionSlots};
-use crate::admission::fair_queue::FairQueue;
+use crate::admission::fair_queue::{FairQueue, Permit};
 use crate::admission::result_queue::capacity_for_results;
-use crate::admission::work::Work;
+use crate::admission::work::{Lane, Work};
 use crate::api::errors::{ExecuteResult, client_error, store_error_of};
 use crate::api::flow::Flow;
 use crate::node::alarm_report;
@@ -75,6 +75,7 @@ pub(crate) struct GatewayUpstream {
     /// The size in bytes above which a result has to be read in pages.
     max_result_bytes: usize,
     feed: Feed,
+    work: Work,
     read_points: Arc<ReadPoints>,
     space_alarm: SpaceAlarm,
     /// Held while a snapshot is downloaded. BFT replicas keep one state for each user, which the next download replaces.
@@ -86,7 +87,7 @@ impl GatewayUpstream {
     /// runtime.
     pub(crate) fn start(config: GatewayConfig, work: Work) -> Upstream {
         let cluster_id = config.cluster_id;
-        let feed = Feed::new(config.watcher.clone(), work, config.orders_reads());
+        let feed = Feed::new(config.watcher.clone(), work.clone(), config.orders_reads());
         let forwarder = Arc::new(Forwarder::new(config));
         let read_points = ReadPoints::start(forwarder.clone());
         let slots = ConnectionSlots::of_this_process();
@@ -95,6 +96,7 @@ impl GatewayUpstream {
             fetches: FairQueue::new(capacity_for_results(slots.limit())),
             max_result_bytes: slots.max_result_bytes(),
             feed,
+            work,
             read_points: Arc::clone(&read_points),
             space_alarm: SpaceAlarm::default(),
             downloading: Arc::default(),
@@ -166,6 +168,12 @@ impl GatewayUpstream {
         read_within(self.max_result_bytes).await
     }
 
+    /// Waits for a caller's turn to ask the nodes about themselves. Their answers may be slow, and must not keep writes
+    /// waiting.
+    async fn turn_to_ask(&self, caller: &dyn CallerAccess) -> Result<Permit, Status> {
+        Ok(self.work.admit(Lane::Scans, &caller.flow().await?, 0, 0).await)
+    }
+
     /// Authenticates a caller, and returns the client that acts for the caller.
     async fn client_of(&self, caller: &dyn CallerAccess) -> Result<Client, Status> {
         let identity = caller.identity().await?;
@@ -204,6 +212,7 @@ impl StoreAccess for GatewayUpstream {
 
     async fn remaining_time(&self, caller: &dyn CallerAccess, renewal: Renewal) -> Result<Duration, Status> {
         let identity = caller.identity().await?;
+        let _permit = self.turn_to_ask(caller).await?;
         self.forwarder.remaining_time(&identity, renewal).await
     }
 }
@@ -243,7 +252,7 @@ impl ChangeSource for GatewayUpstream {
     }
 
     fn sync(&self, subscriber: &Subscriber) -> Synced {
-        self.feed.sync(subscriber.progress(), self.needs_login())
+        self.feed.sync(subscriber.progress(), Arc::clone(&self.read_points))
     }
 
     fn past_changes(&self, read: CatchUpRead, flow: Flow, memory: Option<ConnectionMemory>) -> PastChanges {
@@ -290,10 +299,11 @@ impl Reporting for GatewayUpstream {
             caller.authorize(Action::Inspect).await?;
             let client = self.client_of(caller).await?;
             let header = self.header().await?;
+            let permit = self.turn_to_ask(caller).await?;
             let alarms = client.alarm(AlarmOp::List).await.map_err(client_error)?;
-            Ok((header, alarms, client))
+            Ok((header, alarms, client, permit))
         };
-        let (header, alarms, client) = match timeout(STATUS_TIMEOUT, ask).await {
+        let (header, alarms, client, _permit) = match timeout(STATUS_TIMEOUT, ask).await {
             Ok(Ok(answer)) => answer,
             Ok(Err(refusal)) if store_error_of(&refusal).is_some() => return Err(refusal),
             // Anyone may learn that the cluster does not respond.
@@ -321,6 +331,7 @@ impl Reporting for GatewayUpstream {
         local_addr: Option<SocketAddr>,
     ) -> Result<pb::MemberListResponse, Status> {
         let client = self.client_of(caller).await?;
+        let _permit = self.turn_to_ask(caller).await?;
         let cluster = client.maintenance().await.map_err(client_error)?;
         let members = cluster.members().await?;
         Ok(self.forwarder.members(members, local_addr))
