@@ -48,6 +48,16 @@ impl Error {
         }
     }
 
+    /// Converts this error for a write. A write whose result was withheld has taken effect, and so is not refused.
+    pub(crate) fn of_write(self) -> Self {
+        match self {
+            Self::Refused { reason: Some(Reason::Store(KvError::ResultWithheld)), message, .. } => {
+                Self::Unknown { message }
+            }
+            other => other,
+        }
+    }
+
     /// Creates an [`Error::Refused`] whose message is the text of `reason`.
     pub fn refused(endpoint: &str, reason: impl Into<Reason> + fmt::Display) -> Self {
         let message = reason.to_string();

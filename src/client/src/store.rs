@@ -249,7 +249,7 @@ impl Client {
     /// Deletes a key or a range of keys.
     pub async fn delete(&self, delete: DeleteRangeRequest) -> Result<DeleteRangeResponse, Error> {
         match &*self.0 {
-            ClientKind::AnyNode(nodes) => nodes.delete(delete, None).await,
+            ClientKind::AnyNode(nodes) => nodes.delete(delete, None).await.map_err(Error::of_write),
             ClientKind::QuorumClient(quorum) => quorum.execute(Op::DeleteRange(delete)).await,
         }
     }
@@ -257,7 +257,7 @@ impl Client {
     /// Executes a transaction: compares, then runs one of two lists of operations, in one step.
     pub async fn txn(&self, txn: TxnRequest) -> Result<TxnResponse, Error> {
         match &*self.0 {
-            ClientKind::AnyNode(nodes) => nodes.txn(txn, None).await,
+            ClientKind::AnyNode(nodes) => nodes.txn(txn, None).await.map_err(Error::of_write),
             ClientKind::QuorumClient(quorum) => quorum.execute(Op::Txn(txn)).await,
         }
     }

@@ -141,16 +141,12 @@ impl Attempts {
     ///
     /// The outcome is unknown if an earlier attempt may have been executed, and `error` does not rule that out. This
     /// applies to an expired session and to a reply that is no longer stored. Within a session, it also applies to
-    /// denied access and lack of space, because both are checked before the stored replies. A write whose result is
-    /// withheld has taken effect, and so never counts as refused.
+    /// denied access and lack of space, because both are checked before the stored replies.
     fn after_refusal(&self, error: Option<KvError>) -> AfterFailure {
         let precedes_reply_cache = |error: KvError| error.is_denial() || error == KvError::NoSpace;
         let is_open = |error: KvError| {
             !error.never_executed() || (self.retry == Retry::InSession && precedes_reply_cache(error))
         };
-        if error == Some(KvError::ResultWithheld) {
-            return AfterFailure::Unknown;
-        }
         if self.maybe_executed && error.is_some_and(is_open) {
             probe!("a refusal leaves open whether an earlier attempt was executed");
             return AfterFailure::Unknown;
@@ -198,11 +194,6 @@ mod tests {
             after(Retry::InSession, &[TimedOut, Final(Some(KvError::LeaseNotFound))]),
             AfterFailure::Refused
         );
-    }
-
-    #[test]
-    fn a_write_without_its_result_is_not_refused() {
-        assert_eq!(after(Retry::InSession, &[Final(Some(KvError::ResultWithheld))]), AfterFailure::Unknown);
     }
 
     #[test]

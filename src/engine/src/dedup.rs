@@ -6,29 +6,36 @@
 use bytes::Bytes;
 use consensusctl_core::machine::{Context, Observer};
 use consensusctl_core::{
-    Committed, Encode, FaultModel, Outcome, RequestId, RequestStatus, State, StateMachine, probe,
+    Committed, Decode, Encode, FaultModel, Outcome, RequestId, RequestStatus, State, StateMachine, probe,
 };
 
 /// The result of applying a committed request, which may be a duplicate of an earlier one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ApplyResult<R> {
     /// The request was not a duplicate, and has just been applied.
-    Now {
-        /// What the state machine returned.
-        reply: R,
-        /// The reply in its canonical encoding, if the client table keeps replies.
-        encoded: Option<Bytes>,
-    },
+    Now(R),
+    /// The same, if the client table keeps replies. Only the encoding is left, because a reply takes more memory.
+    Encoded(Bytes),
     /// The request was applied earlier, or may have been. Contains what is known about the outcome.
     Before(Outcome),
 }
 
-impl<R: Encode> ApplyResult<R> {
+impl<R: Encode + Decode> ApplyResult<R> {
     /// Converts the result to the outcome that a replica reports.
     pub fn into_outcome(self) -> Outcome {
         match self {
-            Self::Now { reply, encoded } => Outcome::Answered(encoded.unwrap_or_else(|| reply.to_bytes())),
+            Self::Now(reply) => Outcome::Answered(reply.to_bytes()),
+            Self::Encoded(reply) => Outcome::Answered(reply),
             Self::Before(outcome) => outcome,
+        }
+    }
+
+    /// The reply to a request that has just been applied; `None` for a duplicate.
+    pub fn into_reply(self) -> Option<R> {
+        match self {
+            Self::Now(reply) => Some(reply),
+            Self::Encoded(reply) => Some(R::from_bytes(reply).expect("a reply can be decoded")),
+            Self::Before(_) => None,
         }
     }
 }
@@ -60,7 +67,7 @@ pub fn apply_slot<M: StateMachine>(
         let encoded = context.record(proposal.id, &reply);
         observer.on_applied(machine);
         observer.on_reply(slot.index, proposal, &reply);
-        results.push((proposal.id, ApplyResult::Now { reply, encoded }));
+        results.push((proposal.id, encoded.map_or(ApplyResult::Now(reply), ApplyResult::Encoded)));
     }
     // Only now, because the slot that replaces a key can still contain requests with the old one.
     if let Some(configuration) = &slot.configuration {

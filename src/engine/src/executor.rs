@@ -298,7 +298,7 @@ impl<M: StateMachine> Executor<M> {
                     done.outcomes.push((id, outcome));
                 }
                 (FaultModel::Crash, _) if (id.origin, id.incarnation) != self.origin => {}
-                (FaultModel::Crash, ApplyResult::Now { reply, .. }) => {
+                (FaultModel::Crash, ApplyResult::Now(reply)) => {
                     done.reply_bytes += M::reply_size_hint(&reply);
                     done.answers.push((Ticket::Command(id), reply));
                 }

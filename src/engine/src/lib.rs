@@ -28,7 +28,7 @@
 //! let add = Proposal { id, time: WallTime(0), command: Counter::encode_command(&5) };
 //! let slot = Committed { index: Index(1), epoch: Epoch(1), proposals: vec![add.clone(), add], configuration: None };
 //! let results = apply_slot(&mut state, &slot, FaultModel::Crash, &mut ());
-//! assert!(matches!(results[..], [(_, ApplyResult::Now { reply: Ok(5), .. }), (_, ApplyResult::Before(_))]));
+//! assert!(matches!(results[..], [(_, ApplyResult::Now(Ok(5))), (_, ApplyResult::Before(_))]));
 //! ```
 //!
 //! [`open`] recovers all four stages from a data directory:

@@ -155,7 +155,7 @@ pub use watch::feed::ChangeFeed;
 pub use watch::response::{CatchUpRead, WatchError, WatchRequest, WatchResponse, WatchResponseKind};
 pub use watch::stream::{WATCH_RESPONSE_BYTES, WatchLimits, Watches};
 pub use watch::subscribers::{QuietRevisions, SubscriberId, Subscribers};
-pub use work::{MAX_RENEWALS, SCAN_UNITS, UNCOUNTED, count_request, expensive_work};
+pub use work::{MAX_RENEWALS, SCAN_UNITS, UNCOUNTED, count_request, expensive_work, returned_values};
 
 #[cfg(test)]
 mod tests;

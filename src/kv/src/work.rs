@@ -68,6 +68,39 @@ pub fn expensive_work(op: &Op, keys: usize) -> Option<usize> {
     (units > MAX_CHEAP_UNITS).then_some(units)
 }
 
+/// The most stored values that `op` returns if none of its ranges has more than `keys` keys.
+pub fn returned_values(op: &Op, keys: usize) -> usize {
+    match op {
+        Op::Range(range) => values_of_range(range, keys),
+        Op::Put(put) => put.prev_kv.into(),
+        Op::DeleteRange(delete) => values_of_deletion(delete, keys),
+        Op::Txn(txn) => values_of_txn(txn, keys),
+        _ => 0,
+    }
+}
+
+fn values_of_range(range: &RangeRequest, keys: usize) -> usize {
+    let limit = usize::try_from(range.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
+    let found = if range.range_end.is_empty() { 1 } else { keys.min(limit) };
+    if range.count_only { 0 } else { found }
+}
+
+fn values_of_deletion(delete: &DeleteRangeRequest, keys: usize) -> usize {
+    let deleted = if delete.range_end.is_empty() { 1 } else { keys };
+    if delete.prev_kv { deleted } else { 0 }
+}
+
+fn values_of_txn(txn: &TxnRequest, keys: usize) -> usize {
+    let of_op = |op: &TxnOp| match op {
+        TxnOp::Range(range) => values_of_range(range, keys),
+        TxnOp::Put(put) => put.prev_kv.into(),
+        TxnOp::DeleteRange(delete) => values_of_deletion(delete, keys),
+        TxnOp::Txn(nested) => values_of_txn(nested, keys),
+    };
+    let of_branch = |branch: &[TxnOp]| branch.iter().map(of_op).fold(0, usize::saturating_add);
+    of_branch(&txn.success).max(of_branch(&txn.failure))
+}
+
 /// A cheap read that counts the keys of all ranges in `op`, and the keys between those ranges; `None` if no count would
 /// make the operation lighter.
 pub fn count_request(op: &Op) -> Option<RangeRequest> {
@@ -143,9 +176,7 @@ impl Scale {
 
     /// The work of returning the result of a read from a transaction.
     fn result_units(&self, range: &RangeRequest) -> usize {
-        let limit = usize::try_from(range.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
-        let found = if range.range_end.is_empty() { 1 } else { self.keys.min(limit) };
-        if range.count_only { 0 } else { found.saturating_mul(VALUE_UNITS).min(SCAN_UNITS) }
+        values_of_range(range, self.keys).saturating_mul(VALUE_UNITS).min(SCAN_UNITS)
     }
 
     fn compare_units(&self, compare: &Compare) -> usize {

@@ -32,8 +32,10 @@ use crate::admin::checks::{NoReplica, NodeChecks};
 use crate::admin::control::Control;
 use crate::admin::reflection::with_reflection;
 use crate::admission::Admission;
+use crate::admission::connection_slots::ConnectionSlots;
 use crate::admission::members::MemberAccounts;
 use crate::admission::work::{MAX_CALLS, MAX_CALLS_BFT, Work};
+use crate::api::settings::ApiSettings;
 use crate::etcd::auth::AuthService;
 use crate::etcd::election::ElectionService;
 use crate::etcd::kv::KvService;
@@ -131,8 +133,12 @@ pub fn serve(
     };
     let ports = listeners.into_iter().map(port).collect();
 
-    let admission =
-        Arc::new(Admission::new(Work::new(if is_bft { MAX_CALLS_BFT } else { MAX_CALLS }, false)));
+    let work = if is_bft {
+        copying_values(Work::new(MAX_CALLS_BFT, false), &handle.api_settings())
+    } else {
+        Work::new(MAX_CALLS, false)
+    };
+    let admission = Arc::new(Admission::new(work));
     handle.report_usage_of(&admission);
     let upstream = Arc::new(NodeUpstream::start(handle.clone(), admission.work.clone()));
     let service =
@@ -165,7 +171,8 @@ pub async fn serve_gateway(
 ) {
     let _following = JoinSet::from_iter([follow_members(config.watcher.clone(), config.cluster_id)]);
     let settings = config.settings;
-    let admission = Arc::new(Admission::new(Work::new(MAX_CALLS, config.orders_reads())));
+    let admission =
+        Arc::new(Admission::new(copying_values(Work::new(MAX_CALLS, config.orders_reads()), &settings)));
     let upstream = Arc::new(GatewayUpstream::start(config, admission.work.clone()));
     let service = SharedService::start(upstream, admission, settings, Arc::default());
     let _monitoring = service.availability.stop_on_drop();
@@ -219,4 +226,9 @@ fn with_clients(routes: Routes, service: &Arc<SharedService>, stop: &watch::Send
     let watches = WatchService { service: Arc::clone(service), stopped: stop.subscribe() };
     let watch = any(move |request| watches.serve(request));
     with_reflection(routes.into_axum_router().route(WatchService::PATH, watch).into())
+}
+
+/// The lanes of a server whose commands return copies of values, which can be as large as requests.
+fn copying_values(work: Work, settings: &ApiSettings) -> Work {
+    work.copying_values(settings.max_request_bytes, ConnectionSlots::of_this_process().limit())
 }

@@ -51,7 +51,7 @@ pub(crate) fn execute(input: &[u8]) -> (State<Store>, Vec<Reply>) {
         let payload = Payload::from_bytes(command.clone());
         let slot = Committed::new(index, Epoch::ZERO, vec![Proposal { id, time: WallTime(0), command }]);
         let (_, result) = apply_slot(&mut state, &slot, FaultModel::Crash, &mut ()).remove(0);
-        let ApplyResult::Now { reply, .. } = result else { panic!("request {index} counts as a duplicate") };
+        let ApplyResult::Now(reply) = result else { panic!("request {index} counts as a duplicate") };
         model.begin_slot(index);
         let expected = payload.as_ref().map_or(Err(KvError::Malformed), |it| model.apply(origin, it, &reply));
         assert_eq!(reply, expected, "{payload:?}");

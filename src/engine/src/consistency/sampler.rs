@@ -89,8 +89,8 @@ impl Sampler {
         for (proposal, (_, result)) in slot.proposals.iter().zip(results) {
             match result {
                 _ if M::only_reads(&proposal.command) => {}
-                ApplyResult::Now { encoded: Some(encoded), .. } => replies.bytes(encoded),
-                ApplyResult::Now { reply, .. } => match M::reply_size_hint(reply) {
+                ApplyResult::Encoded(encoded) => replies.bytes(encoded),
+                ApplyResult::Now(reply) => match M::reply_size_hint(reply) {
                     size if size > MAX_HASHED_REPLY_BYTES => replies.mix(size as u64),
                     _ => {
                         self.scratch.clear();

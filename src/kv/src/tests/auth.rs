@@ -6,7 +6,6 @@ use consensusctl_core::{
     Committed, Decode, Encode, Epoch, FaultModel, Index, NodeId, Proposal, RequestId, Scheme, SecretKey,
     WallTime,
 };
-use consensusctl_engine::ApplyResult;
 
 use super::{Store, apply_committed};
 use crate::*;
@@ -39,10 +38,8 @@ fn propose(store: &mut Store, origin: u64, payload: &Payload) -> Reply {
     let index = store.applied().next();
     let id = RequestId { origin: NodeId(origin), incarnation: 1, counter: index.0 };
     let proposal = Proposal { id, time: WallTime::default(), command: payload.to_bytes() };
-    match apply_committed(store, &Committed::new(index, Epoch(1), vec![proposal])).remove(0).1 {
-        ApplyResult::Now { reply, .. } => reply,
-        before @ ApplyResult::Before(_) => panic!("{before:?}"),
-    }
+    let (_, result) = apply_committed(store, &Committed::new(index, Epoch(1), vec![proposal])).remove(0);
+    result.into_reply().expect("the request is new")
 }
 
 fn from(store: &mut Store, origin: u64, credential: &Credential, op: Op) -> Result<(), KvError> {
@@ -413,10 +410,7 @@ fn under_bft_the_commands_of_a_slot_share_the_limit_for_results() {
         };
         let reads = (1..).zip(["large", "large", "large", "small"]).map(read).collect();
         let answers = apply_committed(&mut store, &Committed::new(Index(index), Epoch(1), reads));
-        let errors = answers.into_iter().map(|(_, answered)| match answered {
-            ApplyResult::Now { reply, .. } => reply.err(),
-            ApplyResult::Before(_) => panic!("not executed"),
-        });
+        let errors = answers.into_iter().map(|(_, answered)| answered.into_reply().unwrap().err());
         assert_eq!(errors.collect::<Vec<_>>(), [None, None, Some(KvError::SlotResultsTooLarge), None]);
     }
 }

@@ -35,10 +35,7 @@ fn apply(store: &mut Store, id: RequestId, op: Op) -> ApplyResult<Reply> {
 /// Executes a put that was not executed before, and returns the encoded reply.
 fn execute(store: &mut Store, id: RequestId) -> Bytes {
     match apply(store, id, Op::Put(put("k", &id.to_string()))) {
-        ApplyResult::Now { reply, encoded: Some(encoded) } => {
-            assert_eq!(encoded, reply.to_bytes());
-            encoded
-        }
+        ApplyResult::Encoded(encoded) => encoded,
         other => panic!("{id}: {other:?}"),
     }
 }
@@ -136,8 +133,7 @@ fn a_counter_behind_the_window_is_not_executed() {
 fn a_reply_that_is_too_large_to_keep_is_returned_only_once() {
     let mut store = store();
     apply(&mut store, id(1, 1), Op::Put(put("k", &"v".repeat(SESSION_REPLY_BYTES))));
-    let ApplyResult::Now { encoded: Some(encoded), .. } = apply(&mut store, id(1, 2), Op::Range(get("k")))
-    else {
+    let ApplyResult::Encoded(encoded) = apply(&mut store, id(1, 2), Op::Range(get("k"))) else {
         panic!("not executed");
     };
     assert!(encoded.len() > SESSION_REPLY_BYTES);

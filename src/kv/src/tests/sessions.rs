@@ -21,7 +21,7 @@ fn apply(store: &mut Store, id: RequestId, session: Option<(u64, u64)>, op: Op) 
     let index = store.applied().next();
     let mut answered = apply_committed(store, &Committed::new(index, Epoch(1), vec![proposal]));
     match answered.pop().filter(|(answered, _)| *answered == id) {
-        Some((_, ApplyResult::Now { reply, encoded: None })) => Some(reply),
+        Some((_, ApplyResult::Now(reply))) => Some(reply),
         Some((_, ApplyResult::Before(_))) => None,
         other => panic!("{other:?}"),
     }

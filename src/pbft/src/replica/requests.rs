@@ -267,6 +267,10 @@ impl Replica {
             if self.executes_itself(client, applied) {
                 results.retain(|counter, result| is_spot_checked(*counter) || !fits_into_cache(result));
             }
+            if self.ctx.is_peer(client) {
+                // A peer computes the result itself, and its memory has no room for a copy from every replica.
+                results.retain(|_, result| result.answer().map_or(0, Bytes::len) <= REPLY_BYTES);
+            }
             self.reply(client, incarnation, results, out);
         }
     }

@@ -241,6 +241,15 @@ fn a_result_that_the_cache_may_drop_is_sent_at_once() {
     assert_eq!((cluster.applied(3), cluster.node(3).answers.len()), (1, 2));
 }
 
+#[test]
+fn a_replica_gets_no_copies_of_a_huge_result() {
+    let mut cluster = cluster_in_step();
+    cluster.block_kind("Commit", 3);
+    cluster.propose(3, &"x".repeat((1 << 20) + 1));
+    cluster.settle();
+    assert_eq!((cluster.applied(1), cluster.node(3).answers.len()), (2, 1));
+}
+
 /// No time passes in this test, so no retry can help.
 #[test]
 fn a_handover_loses_no_request_wherever_and_whenever_it_arrives() {

@@ -5,7 +5,7 @@
 //! behind work that it could overtake.
 
 use consensusctl_core::machine::MAX_WORK;
-use consensusctl_kv::{Op, SCAN_UNITS};
+use consensusctl_kv::{MAX_RESULT_BYTES, Op, SCAN_UNITS, returned_values};
 use tokio::task::spawn_blocking;
 use tonic::Status;
 
@@ -89,11 +89,38 @@ pub(crate) struct Work {
     /// Whether reads other than plain ranges enter the log, as those of a BFT gateway do. Its client orders a plain range
     /// only as a last resort, and limits that itself.
     orders_reads: bool,
+    /// The most bytes that a value in the result of a command takes; 0 if it shares its memory with a store.
+    value_bytes: usize,
+    /// The most bytes that the results of the commands in one lane may take.
+    result_bytes: usize,
 }
 
 impl Work {
     pub(crate) fn new(max_requests: usize, orders_reads: bool) -> Self {
-        Self { lanes: Lane::ALL.map(|lane| FairQueue::new(lane.capacity())), max_requests, orders_reads }
+        Self {
+            lanes: Lane::ALL.map(|lane| FairQueue::new(lane.capacity())),
+            max_requests,
+            orders_reads,
+            value_bytes: 0,
+            result_bytes: 0,
+        }
+    }
+
+    /// Lets commands also weigh as much as the values that they may return, for a server that gets copies of these.
+    /// The result of a command cannot wait for memory, so each lane gets a quarter of `call_memory`.
+    pub(crate) fn copying_values(self, value_bytes: usize, call_memory: usize) -> Self {
+        Self { value_bytes, result_bytes: call_memory / 4, ..self }
+    }
+
+    /// The weight in `lane` of the result of `op`, whose ranges have up to `keys` keys.
+    pub(crate) fn result_units(&self, lane: Lane, op: &Op, keys: usize) -> usize {
+        let is_command =
+            lane == Lane::Commands || !op.is_read_only() || (self.orders_reads && op.reads_one_key());
+        if self.value_bytes == 0 || !is_command {
+            return 0;
+        }
+        let bytes = returned_values(op, keys).saturating_mul(self.value_bytes).min(MAX_RESULT_BYTES);
+        (bytes * lane.capacity() / self.result_bytes).min(lane.capacity())
     }
 
     /// The lane for `op`.
@@ -167,6 +194,36 @@ mod tests {
             (MAX_CALLS, 10 << 20, 1),
         ] {
             assert_eq!(fill(&Work::new(max_requests, false), &put, bytes).len(), at_a_time, "{bytes} bytes");
+        }
+    }
+
+    #[test]
+    fn a_small_server_has_few_commands_in_progress_whose_results_it_copies() {
+        let get = RangeRequest { key: "k".into(), ..RangeRequest::default() };
+        let list = RangeRequest { range_end: "l".into(), ..get.clone() };
+        let put_and = |read| {
+            let success = vec![TxnOp::Put(PutRequest::default()), TxnOp::Range(read)];
+            Op::Txn(TxnRequest { success, ..TxnRequest::default() })
+        };
+        // Each operation with how many may be in progress: at a Raft node, and at a BFT gateway with little and much memory.
+        let cases = [
+            (Op::Put(PutRequest::default()), [1024, 1024, 1024]),
+            (Op::Put(PutRequest { prev_kv: true, ..PutRequest::default() }), [1024, 8, 256]),
+            (Op::Range(get.clone()), [1024, 8, 256]),
+            (Op::Range(list.clone()), [64, 64, 64]),
+            (put_and(get), [1024, 8, 256]),
+            (put_and(list), [4, 1, 4]),
+        ];
+        for (op, counts) in cases {
+            let at_a_time = [(0, 32), (1 << 20, 32), (1 << 20, 1024)].map(|(value_bytes, call_mib)| {
+                let work = Work::new(MAX_CALLS, value_bytes > 0).copying_values(value_bytes, call_mib << 20);
+                let units = expensive_work(&op, UNCOUNTED);
+                let lane = work.lane_of(&op, units.is_some(), AnsweredBy::Cluster);
+                let units = units.unwrap_or(0).max(work.result_units(lane, &op, UNCOUNTED));
+                let admit = || work.admit(lane, &Flow::default(), units, 0).now_or_never();
+                std::iter::from_fn(admit).collect::<Vec<_>>().len()
+            });
+            assert_eq!(at_a_time, counts, "{op:?}");
         }
     }
 

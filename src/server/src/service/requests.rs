@@ -146,19 +146,21 @@ impl SharedService {
         bytes: usize,
         answered_by: AnsweredBy,
     ) -> Result<Permit, Status> {
-        let wait = |units: Option<usize>| {
-            let lane = self.admission.work.lane_of(op, units.is_some(), answered_by);
-            self.wait_in(lane, flow, units.unwrap_or(0), bytes)
+        let work = &self.admission.work;
+        let wait = |units: Option<usize>, keys| {
+            let lane = work.lane_of(op, units.is_some(), answered_by);
+            self.wait_in(lane, flow, units.unwrap_or(0).max(work.result_units(lane, op, keys)), bytes)
         };
-        let mut units = expensive_work(op, UNCOUNTED);
+        let mut keys = UNCOUNTED;
+        let mut units = expensive_work(op, keys);
         if units.is_some() {
-            if let Some(permit) = wait(units).now_or_never() {
+            if let Some(permit) = wait(units, keys).now_or_never() {
                 return permit;
             }
-            let keys = Box::pin(self.keys_in_ranges(flow, identity, op)).await;
-            units = expensive_work(op, keys.unwrap_or(UNCOUNTED));
+            keys = Box::pin(self.keys_in_ranges(flow, identity, op)).await.unwrap_or(UNCOUNTED);
+            units = expensive_work(op, keys);
         }
-        wait(units).await
+        wait(units, keys).await
     }
 
     /// Counts the keys in the ranges of `op`. Returns `None` if a count would not help, or if it fails.

@@ -143,11 +143,10 @@ impl<M: SimulatedMachine> Workload for Simple<M> {
             for (proposal, (_, result)) in
                 slot.proposals.iter().zip(apply_slot(&mut state, slot, P::FAULT_MODEL, &mut ()))
             {
-                if let ApplyResult::Now { reply, .. } = result {
-                    executions
-                        .entry((proposal.command.clone(), reply.to_bytes()))
-                        .or_default()
-                        .push(slot.index);
+                if !matches!(result, ApplyResult::Before(_))
+                    && let consensusctl_core::Outcome::Answered(reply) = result.into_outcome()
+                {
+                    executions.entry((proposal.command.clone(), reply)).or_default().push(slot.index);
                 }
             }
             states.push(state.machine.clone());

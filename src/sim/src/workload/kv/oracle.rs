@@ -13,7 +13,7 @@ use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
 use consensusctl_core::{
     Committed, Configuration, Decode as _, FaultModel, Index, Proposal, ReadId, RequestId, State, Ticket,
 };
-use consensusctl_engine::{ApplyResult, apply_slot};
+use consensusctl_engine::apply_slot;
 use consensusctl_kv::{
     Credential, LeaseOp, LeaseResponse, LeaseResult, Maintenance, Model, Op, Payload, RangeRequest,
     RangeResponse, Read, Reply, Response, Store,
@@ -245,7 +245,7 @@ impl Oracle<'_> {
         for (proposal, (_, result)) in
             slot.proposals.iter().zip(apply_slot(store, slot, P::FAULT_MODEL, &mut ()))
         {
-            if let ApplyResult::Now { reply, .. } = result {
+            if let Some(reply) = result.into_reply() {
                 self.judge_command(slot.index, proposal, &reply)?;
             } else if !self.may_skip(proposal.id, P::FAULT_MODEL) {
                 let detail = format!("request {} is skipped, but was never executed", proposal.id);

@@ -10,7 +10,7 @@ use consensusctl_check::Invocation;
 use consensusctl_coordination::{Restoration, SequenceNumbers};
 use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
 use consensusctl_core::{Committed, Encode as _, Epoch, NodeId, Proposal, RequestId, State, WallTime};
-use consensusctl_engine::{ApplyResult, apply_slot};
+use consensusctl_engine::apply_slot;
 use consensusctl_kv::{
     Command, Delegation, KvError, Maintenance, Model, Op, Payload, Reply, Response, SessionTag, Store,
 };
@@ -165,7 +165,6 @@ impl<P: Simulated> World<P, Kv> {
         let slot = Committed::new(index, Epoch::ZERO, vec![proposal]);
         let result = apply_slot(state, &slot, P::FAULT_MODEL, &mut ()).pop();
         self.workload.former.order.push(slot);
-        let Some((_, ApplyResult::Now { reply, .. })) = result else { unreachable!("the request is new") };
-        reply
+        result.and_then(|(_, result)| result.into_reply()).expect("the request is new")
     }
 }
