@@ -98,7 +98,8 @@
 //! - Entries that compare equal in a sort stay in key order, even if the sort is descending. etcd does not define their
 //!   order.
 //! - A command whose result exceeds [`MAX_RESULT_BYTES`] is refused, and changes nothing ([`KvError::ResultTooLarge`]).
-//!   Under BFT, the commands of a slot share this limit.
+//!   A smaller result that exceeds the quota is [withheld](KvError::ResultWithheld). Under BFT, the commands of a slot
+//!   share both limits.
 //! - A transaction is refused if it examines more than 384 ranges, or more than a million keys apart from its largest
 //!   range. etcd has no such limit.
 

@@ -82,7 +82,7 @@ enum KvCommand {
                             consensusctl kv get colour --revision 7\n  \
                             consensusctl kv get --prefix '' --keys-only --limit 100\n\n\
                             Keys with a prefix are read page by page, all as of one revision, so there may be any \
-                            number of them. The result of a single request is limited to 60 MiB."
+                            number of them. The result of a single request is limited to 60 MiB, or the quota."
     )]
     Get {
         /// The key to read, or with --prefix the prefix

@@ -62,7 +62,7 @@ impl NodeClient {
     /// Executes a transaction.
     pub async fn txn(&self, txn: TxnRequest) -> Result<TxnResponse, Error> {
         let mut kv = KvClient::new(self.endpoint.connection());
-        let answer = self.once(kv.txn(pb::TxnRequest::from(txn))).await?;
+        let answer = self.once(kv.txn(pb::TxnRequest::from(txn))).await.map_err(Error::of_write)?;
         TxnResponse::try_from(answer).map_err(|error| Error::Unknown { message: error.to_string() })
     }
 

@@ -155,7 +155,8 @@ pub enum KvError {
     TooManyUsers,
     /// The write was executed, but its result is too large for a store with this quota.
     #[error(
-        "the write was executed, but its result does not fit into the quota: request fewer keys, or raise quota_bytes"
+        "the write was executed, but its result, alone or with those of concurrent calls, exceeds the quota: request \
+         fewer keys, or raise quota_bytes"
     )]
     #[codec(tag = 37)]
     ResultWithheld,

@@ -387,7 +387,7 @@ impl ConnectionMemory {
         if self.max_result_bytes() == MAX_RESULT_BYTES {
             return None;
         }
-        // Half of the queue, so that one slow reader holds up no other result.
+        // Half of the queue, so that one slow reader holds up no other connection.
         Some(self.take_turn(self.slots.limit() / 8).await)
     }
 

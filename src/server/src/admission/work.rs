@@ -36,7 +36,7 @@ pub(crate) enum Lane {
     Commands,
     /// Expensive reads that need the cluster.
     Scans,
-    /// Cheap reads of this server's own state, which must work without a quorum.
+    /// Cheap reads that must work without a quorum: of a node's own state, or a gateway's questions to the nodes.
     Lookups,
     /// Expensive reads of this server's own state, and reads of past changes.
     LocalScans,
@@ -86,7 +86,7 @@ pub(crate) struct Work {
     lanes: [FairQueue; Lane::ALL.len()],
     /// How many calls [`Lane::Requests`] lets through at a time.
     max_requests: usize,
-    /// Whether reads other than plain ranges enter the log, as those of a BFT gateway do. Its client orders a plain range
+    /// Whether reads other than plain scans enter the log, as those of a BFT gateway do. Its client orders a plain scan
     /// only as a last resort, and limits that itself.
     orders_reads: bool,
     /// The most bytes that a value in the result of a command takes; 0 if it shares its memory with a store.
@@ -114,21 +114,23 @@ impl Work {
 
     /// The weight in `lane` of the result of `op`, whose ranges have up to `keys` keys.
     pub(crate) fn result_units(&self, lane: Lane, op: &Op, keys: usize) -> usize {
-        let is_command =
-            lane == Lane::Commands || !op.is_read_only() || (self.orders_reads && op.reads_one_key());
-        if self.value_bytes == 0 || !is_command {
+        if self.value_bytes == 0 || !self.enters_log(op) {
             return 0;
         }
         let bytes = returned_values(op, keys).saturating_mul(self.value_bytes).min(MAX_RESULT_BYTES);
         (bytes * lane.capacity() / self.result_bytes).min(lane.capacity())
     }
 
+    fn enters_log(&self, op: &Op) -> bool {
+        let is_scan = matches!(op, Op::Range(range) if !range.range_end.is_empty());
+        !op.is_read_only() || (self.orders_reads && !is_scan)
+    }
+
     /// The lane for `op`.
     pub(crate) fn lane_of(&self, op: &Op, is_expensive: bool, answered_by: AnsweredBy) -> Lane {
-        let enters_log = || !op.is_read_only() || (self.orders_reads && !matches!(op, Op::Range(_)));
         match (answered_by, is_expensive) {
             (AnsweredBy::Cluster, false) => Lane::Requests,
-            (AnsweredBy::Cluster, true) if enters_log() => Lane::Commands,
+            (AnsweredBy::Cluster, true) if self.enters_log(op) => Lane::Commands,
             (AnsweredBy::Cluster, true) => Lane::Scans,
             (AnsweredBy::OwnState, false) => Lane::Lookups,
             (AnsweredBy::OwnState, true) => Lane::LocalScans,
@@ -211,7 +213,11 @@ mod tests {
             (Op::Put(PutRequest { prev_kv: true, ..PutRequest::default() }), [1024, 8, 256]),
             (Op::Range(get.clone()), [1024, 8, 256]),
             (Op::Range(list.clone()), [64, 64, 64]),
-            (put_and(get), [1024, 8, 256]),
+            (put_and(get.clone()), [1024, 8, 256]),
+            (
+                Op::Txn(TxnRequest { success: vec![TxnOp::Range(get); 2], ..TxnRequest::default() }),
+                [1024, 4, 128],
+            ),
             (put_and(list), [4, 1, 4]),
         ];
         for (op, counts) in cases {

@@ -46,8 +46,7 @@ use crate::admission::stream_limit::{Share, StreamHolder};
 use crate::admission::streams::WATCH_BYTES;
 use crate::api::errors::{stopped, store_error_of};
 use crate::api::frames::{ENCODING, failure, response_of, success};
-use crate::node::fanout::FollowedKeys;
-use crate::node::fanout::Subscriber;
+use crate::node::fanout::{FollowedKeys, Subscriber};
 use crate::service::SharedService;
 use crate::service::caller::Caller;
 

@@ -171,7 +171,7 @@ impl GatewayUpstream {
     /// Waits for a caller's turn to ask the nodes about themselves. Their answers may be slow, and must not keep writes
     /// waiting.
     async fn turn_to_ask(&self, caller: &dyn CallerAccess) -> Result<Permit, Status> {
-        Ok(self.work.admit(Lane::Scans, &caller.flow().await?, 0, 0).await)
+        Ok(self.work.admit(Lane::Lookups, &caller.flow().await?, 0, 0).await)
     }
 
     /// Authenticates a caller, and returns the client that acts for the caller.
