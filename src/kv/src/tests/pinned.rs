@@ -1,7 +1,7 @@
 //! Pins the encodings that are in the logs, snapshots and digests of existing clusters, with a sample of every variant.
 
 use consensusctl_core::testing::encoding_digest;
-use consensusctl_core::{Digest, Index, NodeId, Scheme, SecretKey};
+use consensusctl_core::{Digest, Encode as _, Index, NodeId, Scheme, SecretKey};
 
 use super::{bytes, get, put};
 use crate::auth::Auth;
@@ -197,10 +197,14 @@ fn the_encoding_is_pinned() {
         let content = Content { at: Moment { revision: 1, sub: 2 }, create: 3, count: 4, value, lease: 5 };
         History::new(Version::new(Key::from(&b"k"[..]), &content))
     };
+    // The last error is never stored. The other replies keep the digest that they have in version 0.3.
+    let mut replies = replies();
+    assert_eq!(replies.pop(), Some(Err(KvError::ResultWithheld)));
+    assert_eq!(KvError::ResultWithheld.to_bytes()[..], [37]);
     let digests = [
         encoding_digest(&ops()),
         encoding_digest(&payloads(&token)),
-        encoding_digest(&replies()),
+        encoding_digest(&replies),
         encoding_digest(&[token]),
         encoding_digest(&[auth]),
         encoding_digest(&[votes]),
