@@ -14,7 +14,8 @@ use consensusctl_core::{
 pub enum ApplyResult<R> {
     /// The request was not a duplicate, and has just been applied.
     Now(R),
-    /// The same, if the client table keeps replies. Only the encoding is left, because a reply takes more memory.
+    /// The request has just been applied, and the client table keeps replies. Contains the encoded reply, which takes less
+    /// memory than the reply itself.
     Encoded(Bytes),
     /// The request was applied earlier, or may have been. Contains what is known about the outcome.
     Before(Outcome),

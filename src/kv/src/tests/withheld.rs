@@ -27,7 +27,7 @@ fn read(mib: usize) -> Op {
     Op::Txn(txn(vec![TxnOp::Range(get("k")); mib]))
 }
 
-/// The same with a write, and with the reads in a nested transaction.
+/// A transaction with a put, and with nested reads that return a little more than `mib` MiB.
 fn write(mib: usize) -> Op {
     let Op::Txn(reads) = read(mib) else { unreachable!() };
     Op::Txn(txn(vec![TxnOp::Put(put("w", "")), TxnOp::Txn(reads)]))
