@@ -22,6 +22,9 @@ pub struct Options {
     pub tls: Option<ClientTls>,
     /// The user to log in as, if the cluster has auth enabled.
     pub user: Option<User>,
+    /// Under BFT, how many bytes the replicas' copies of one result may take together. A larger result is not received,
+    /// and its call fails.
+    pub max_copied_bytes: usize,
 }
 
 /// A user of the store, with their password.
@@ -49,6 +52,7 @@ impl Options {
         cluster_id: None,
         tls: None,
         user: None,
+        max_copied_bytes: usize::MAX,
     };
 }
 

@@ -76,6 +76,14 @@ impl MessageReader {
         Ok(message.into())
     }
 
+    /// Discards the next message, which has this `length`, as it arrives.
+    pub(crate) async fn skip(&mut self, mut length: usize) -> Result<(), Status> {
+        while length > 0 {
+            length -= self.next_part(length).await?.len();
+        }
+        Ok(())
+    }
+
     /// Whether the next `length` bytes are in the current frame, so that reading them cannot wait.
     pub(crate) fn has_buffered(&self, length: usize) -> bool {
         self.unread.len() >= length
@@ -89,14 +97,18 @@ impl MessageReader {
 
     async fn copy_to(&mut self, mut target: impl BufMut, mut missing: usize) -> Result<(), Status> {
         while missing > 0 {
-            if self.unread.is_empty() {
-                self.unread = self.next_data().await?;
-            }
-            let part = self.unread.split_to(missing.min(self.unread.len()));
+            let part = self.next_part(missing).await?;
             target.put_slice(&part);
             missing -= part.len();
         }
         Ok(())
+    }
+
+    async fn next_part(&mut self, max_bytes: usize) -> Result<Bytes, Status> {
+        if self.unread.is_empty() {
+            self.unread = self.next_data().await?;
+        }
+        Ok(self.unread.split_to(max_bytes.min(self.unread.len())))
     }
 
     async fn next_data(&mut self) -> Result<Bytes, Status> {

@@ -32,7 +32,7 @@ use crate::admin::checks::{NoReplica, NodeChecks};
 use crate::admin::control::Control;
 use crate::admin::reflection::with_reflection;
 use crate::admission::Admission;
-use crate::admission::connection_slots::ConnectionSlots;
+use crate::admission::connection_slots::call_memory;
 use crate::admission::members::MemberAccounts;
 use crate::admission::work::{MAX_CALLS, MAX_CALLS_BFT, Work};
 use crate::api::settings::ApiSettings;
@@ -230,5 +230,5 @@ fn with_clients(routes: Routes, service: &Arc<SharedService>, stop: &watch::Send
 
 /// The lanes of a server whose commands return copies of values, which can be as large as requests.
 fn copying_values(work: Work, settings: &ApiSettings) -> Work {
-    work.copying_values(settings.max_request_bytes, ConnectionSlots::of_this_process().limit())
+    work.copying_values(settings.max_request_bytes, call_memory())
 }

@@ -110,7 +110,7 @@ mod tests;
 mod upstream;
 
 pub use admission::budget::{MIN_CALL_MEMORY, memory_budget, usable_memory};
-pub use admission::connection_slots::{limit_call_memory, wait_for_call_memory_swing};
+pub use admission::connection_slots::{call_memory, limit_call_memory, wait_for_call_memory_swing};
 pub use api::settings::ApiSettings;
 pub use api::version::VERSION as ETCD_VERSION;
 pub use assembly::{Listeners, PortKind, serve, serve_gateway};

@@ -31,7 +31,7 @@ pub(crate) fn set_session(metadata: &mut MetadataMap, tag: SessionTag) {
     metadata.insert(SESSION, ascii(&format!("{}-{}", tag.session, tag.sequence)));
 }
 
-/// A size limit that a client sets on the result of a read. The node refuses the read if the result is larger.
+/// A size limit that a client sets on a result. The node sends an error instead of a larger result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ResultLimit {
     /// The result must fit into one reply of the store. The node must not assemble a larger result from pages, because
@@ -51,7 +51,7 @@ impl ResultLimit {
     }
 }
 
-/// The size limit that a client has set on the result of a read, in bytes.
+/// The size limit that a client has set on a result, in bytes.
 pub fn max_result_of(metadata: &MetadataMap) -> Option<usize> {
     metadata.get(MAX_RESULT)?.to_str().ok()?.parse().ok()
 }

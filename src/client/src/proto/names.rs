@@ -15,7 +15,7 @@ pub const STATE: &str = "consensusctl-state";
 /// caller reads the pages itself, if it wants to.
 pub const ONE_PAGE: &str = "consensusctl-one-page";
 
-/// Metadata on reads: refuse a [large result](LARGE_RESULT) if it has more than this many bytes.
+/// Metadata on calls: send an error instead of a [large result](LARGE_RESULT) that has more than this many bytes.
 pub(super) const MAX_RESULT: &str = "consensusctl-max-result-bytes";
 
 /// The size in bytes from which a read's result counts as large. Nodes and gateways reserve memory for a large result,

@@ -23,14 +23,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use consensusctl_coordination::{ClientHost as _, QuorumCalls, ReadAgreement, opening_read};
-use consensusctl_core::transport::Wire;
+use consensusctl_coordination::{ClientHost as _, QuorumCalls, QuorumError, ReadAgreement, opening_read};
+use consensusctl_core::transport::{MAX_MESSAGE_BYTES, QueueLimits, Wire};
 use consensusctl_core::{
     ClientSetup, Configuration, Decode, Encode, Keys, NodeId, Protocol, RejectReason, StateMachine as _,
     Time, VotingClient,
 };
 use consensusctl_kv::{Command, KvError, Limits, Op, Payload, RangeRequest, Renewal, Reply, Store, validate};
-use consensusctl_net::transport::{ClientLinkSetup, ClientLinks, Inbox, inbox};
+use consensusctl_net::transport::{ClientLinkSetup, ClientLinks, Inbox, inbox_within};
 pub use consensusctl_net::voting::CheckpointStore;
 use consensusctl_net::voting::{self, INBOX_CAPACITY, MAX_CALLS, Replicas, ThisProcess, drive};
 pub(crate) use current::MemberEndpoints;
@@ -50,9 +50,8 @@ use crate::options::Options;
 use crate::proto::{LARGE_RESULT, ResultLimit};
 use crate::watch::{Watch, WatchScope};
 
-type Calls<P> = voting::Calls<P, Error>;
-type QuorumCall<T = Time> = voting::QuorumCall<Error, T>;
-type PendingAnswer = oneshot::Receiver<Result<Bytes, Error>>;
+type Calls<P> = voting::Calls<P, QuorumError>;
+type QuorumCall<T = Time> = voting::QuorumCall<QuorumError, T>;
 
 /// The default time after which a request without enough replies is sent again, to all replicas. This is several times
 /// as long as ordering takes, and short compared to the time after which replicas replace an idle primary.
@@ -61,6 +60,9 @@ pub const DEFAULT_RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// How many reads of a range a client sends through the log at a time. Each of them holds up all writes while the replicas
 /// scan its range.
 const MAX_ORDERED_SCANS: usize = 2;
+
+/// The size in bytes of the largest message of a replica that holds several results, with room to spare.
+const SHARED_MESSAGE_BYTES: usize = 2 << 20;
 
 /// The settings of a BFT client, which signs its requests and compares the replicas' answers: the cluster's members,
 /// and the client's own identity.
@@ -110,6 +112,12 @@ impl QuorumConfig {
         Calls::new(quorum, self.checkpoints.clone())
     }
 
+    /// The size in bytes of the largest message that the client takes from a replica. Any single value fits.
+    fn max_message_bytes(&self, options: &Options) -> usize {
+        let share = options.max_copied_bytes / self.members.len().max(1);
+        share.max(self.max_command_bytes + SHARED_MESSAGE_BYTES).min(MAX_MESSAGE_BYTES)
+    }
+
     /// Checks that the keys are complete; otherwise no request could get an answer.
     fn check(&self) -> Result<(), Error> {
         if self.keys.secret().is_none() {
@@ -151,7 +159,8 @@ impl QuorumClient {
         C: VotingClient<Protocol: Wire>,
     {
         config.check()?;
-        let (mailbox, replies) = inbox(INBOX_CAPACITY);
+        let limits = QueueLimits { messages: INBOX_CAPACITY, bytes: config.max_message_bytes(&options) };
+        let (mailbox, replies) = inbox_within(limits);
         let calls = config.calls::<C>(&options);
         let links = ClientLinks::open(ClientLinkSetup {
             me: config.id,
@@ -262,7 +271,7 @@ impl QuorumClient {
         // In boxes, because space for them would make every call larger.
         match Box::pin(self.read(range.clone(), limit, deadline)).await? {
             Some(reply) => Ok(reply),
-            // Nothing limits a result from the log.
+            // A call has no limit of its own for a result from the log.
             None if matches!(limit, ResultLimit::AtMost(..=LARGE_RESULT)) => Ok(Err(KvError::ResultTooLarge)),
             None => Box::pin(self.order_scan(command, deadline)).await,
         }
@@ -278,7 +287,7 @@ impl QuorumClient {
         // The command stays in the log if its caller gives up. So a task keeps the permit.
         let waiting = tokio::spawn(async move {
             let _permit = permit;
-            reply_in(answer).await
+            answer.await
         });
         waiting.await.map_err(|_| stopped_during_call())?
     }
@@ -304,11 +313,15 @@ impl QuorumClient {
     }
 
     async fn send(&self, payload: &Payload, deadline: Instant) -> Result<Reply, Error> {
-        reply_in(self.submit(payload, deadline).await?).await
+        self.submit(payload, deadline).await?.await
     }
 
-    /// Passes a payload to the background task.
-    async fn submit(&self, payload: &Payload, deadline: Instant) -> Result<PendingAnswer, Error> {
+    /// Passes a payload to the background task, and returns its future reply.
+    async fn submit(
+        &self,
+        payload: &Payload,
+        deadline: Instant,
+    ) -> Result<impl Future<Output = Result<Reply, Error>> + use<>, Error> {
         let reads = matches!(payload, Payload::Client(_, command) if command.op.is_read_only());
         let command = payload.to_bytes();
         if command.len() > self.max_command_bytes {
@@ -317,17 +330,24 @@ impl QuorumClient {
         let (caller, answer) = oneshot::channel();
         let call = QuorumCall { command, reads, deadline, caller };
         match timeout_at(deadline, self.queue.send(call)).await {
-            Ok(Ok(())) => Ok(answer),
+            Ok(Ok(())) => Ok(reply_in(answer, reads)),
             Ok(Err(_)) => Err(Error::Unreachable { message: "the client has stopped".to_owned() }),
             Err(_) => Err(Error::too_many_requests()),
         }
     }
 }
 
-/// Waits for the reply on which enough replicas agree.
-async fn reply_in(answer: PendingAnswer) -> Result<Reply, Error> {
-    let agreed = answer.await.map_err(|_| stopped_during_call())??;
-    Reply::from_bytes(agreed).map_err(|error| unreadable(&error.to_string()))
+/// Waits for the reply on which enough replicas agree. `reads` tells whether the command only reads.
+async fn reply_in(
+    answer: oneshot::Receiver<Result<Bytes, QuorumError>>,
+    reads: bool,
+) -> Result<Reply, Error> {
+    match answer.await.map_err(|_| stopped_during_call())? {
+        Ok(agreed) => Reply::from_bytes(agreed).map_err(|error| unreadable(&error.to_string())),
+        Err(QuorumError::AnswerLost) if reads => Ok(Err(KvError::ResultTooLarge)),
+        Err(QuorumError::AnswerLost) => Ok(Err(KvError::ResultWithheld)),
+        Err(error) => Err(error.into()),
+    }
 }
 
 fn stopped_during_call() -> Error {

@@ -9,7 +9,7 @@ use consensusctl_coordination::ReadSummary;
 use consensusctl_core::testing::{Toy, ToyMessage};
 use consensusctl_core::{Distrust, Scheme, SecretKey, TrustedCheckpoint};
 use consensusctl_kv::{PutRequest, PutResponse, RangeRequest, RangeResponse};
-use consensusctl_net::transport::{InboxSender, Received};
+use consensusctl_net::transport::{InboxSender, Received, inbox};
 use consensusctl_telemetry::MessageId;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -27,7 +27,7 @@ use crate::proto::pb::session as pb;
 use crate::proto::pb::session::session_service_server::{SessionService, SessionServiceServer};
 use crate::watch::WatchEnd;
 
-type CallResult = Result<Bytes, Error>;
+type CallResult = Result<Bytes, QuorumError>;
 
 const ME: NodeId = NodeId(1001);
 
@@ -83,13 +83,13 @@ fn nothing_is_sent_before_enough_replicas_are_connected_so_the_call_ends_as_not_
     assert!(calls.quorum.waits_for_replicas());
     assert_eq!(calls.quorum.deadline(), at(50));
     assert_eq!(calls.advance(at(50), 0, |_, _| {}), []);
-    let error = first.try_recv().unwrap().unwrap_err();
+    let error = Error::from(first.try_recv().unwrap().unwrap_err());
     assert_eq!(error, Error::Unreachable { message: "none of the 4 replicas answers".to_owned() });
 
     let mut second = read(&mut calls, at(100));
     assert_eq!(calls.advance(at(60), 1, |_, _| {}), []);
     assert_eq!(calls.advance(at(100), 1, |_, _| {}), []);
-    let error = second.try_recv().unwrap().unwrap_err();
+    let error = Error::from(second.try_recv().unwrap().unwrap_err());
     assert!(error.never_executed());
     assert_eq!(error.to_string(), "1 of 4 replicas could be reached, but 2 must agree on the answer");
     assert_eq!((calls.pending(), calls.quorum.deadline()), (0, at(1000)), "it only polls for members");
@@ -133,7 +133,7 @@ fn without_agreement_the_outcome_is_unknown_and_the_error_says_how_many_answered
     answer(&mut calls, at(2), 1, 1);
     answer(&mut calls, at(2), 2, 2);
     calls.advance(at(500), 4, |_, _| {});
-    let error = result.try_recv().unwrap().unwrap_err();
+    let error = Error::from(result.try_recv().unwrap().unwrap_err());
     assert!(!error.never_executed());
     let text = "the outcome is unknown: timed out waiting for a quorum; 2 of 4 replicas answered";
     assert_eq!(error.to_string(), text, "replica 3 sent its message before the call");
@@ -150,7 +150,7 @@ fn a_rejection_says_whether_it_may_have_been_executed() {
         calls.advance(at(0), 4, |_, _| {});
         calls.quorum.on_message(at(1), NodeId(1), checked(ToyMessage::Tell { number }));
         calls.advance(at(1), 4, |_, _| {});
-        let error = result.try_recv().unwrap().unwrap_err();
+        let error = Error::from(result.try_recv().unwrap().unwrap_err());
         assert_eq!(error.never_executed(), never_executed);
         assert!(error.to_string().contains("too many requests; 1 of 4 replicas answered"), "{error}");
     }
@@ -199,7 +199,7 @@ fn a_write_in_an_incarnation_that_was_never_opened_is_certainly_not_executed() {
     calls.advance(at(0), 4, |_, _| {});
     answer(&mut calls, at(1), 3, 7);
     calls.advance(at(500), 4, |_, _| {});
-    let error = result.try_recv().unwrap().unwrap_err();
+    let error = Error::from(result.try_recv().unwrap().unwrap_err());
     assert!(error.never_executed());
     let message = "timed out waiting for a quorum; 1 of 4 replicas answered".to_owned();
     assert_eq!(error, Error::Unreachable { message });
@@ -237,7 +237,7 @@ fn the_outcome_of_a_write_is_unknown_if_its_incarnation_is_dropped_but_the_next_
     let mut lost = write(&mut calls, at(500));
     calls.advance(at(2), 4, |_, _| {});
     assert_eq!(agree(&mut calls, at(3), INCARNATION_ENDED), []);
-    let error = lost.try_recv().unwrap().unwrap_err();
+    let error = Error::from(lost.try_recv().unwrap().unwrap_err());
     assert!(
         matches!(&error, Error::Unknown { message } if message.starts_with("the replicas have forgotten")),
         "{error}"

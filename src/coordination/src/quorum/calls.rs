@@ -40,11 +40,14 @@ pub trait ClientHost {
     fn new_incarnation(&mut self, above: u64) -> u64;
 }
 
-/// Why a call has no answer. Only [`Unknown`](Self::Unknown) calls may have had an effect.
+/// Why a call has no answer. A call may have had an effect only after [`Unknown`](Self::Unknown) and
+/// [`AnswerLost`](Self::AnswerLost).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum QuorumError {
     /// The call was sent, but the replicas agreed on no answer.
     Unknown(String),
+    /// The call was executed, but its answer is [lost](ClientOutput::lost).
+    AnswerLost,
     /// No replica is connected, or the replicas do not answer.
     Unreachable(String),
     /// Some replicas are connected, but too few.
@@ -332,6 +335,10 @@ impl<P: Protocol> QuorumCalls<P> {
         for (id, answer) in std::mem::take(&mut self.from_client.answers) {
             self.current.open = true;
             self.remove(id.counter, Ok(answer));
+        }
+        for id in std::mem::take(&mut self.from_client.lost) {
+            self.current.opening.take_if(|(counter, _)| *counter == id.counter);
+            self.remove(id.counter, Err(QuorumError::AnswerLost));
         }
         if let Some(newest) = self.from_client.ended {
             return self.start_incarnation(host.new_incarnation(newest));

@@ -126,6 +126,9 @@ pub struct ClientOutput<M> {
     pub messages: Vec<(NodeId, M)>,
     /// The completed requests. Each entry holds a request's id and the answer on which enough replicas agreed.
     pub answers: Vec<(RequestId, Bytes)>,
+    /// Requests that were executed, but whose answer can no longer arrive: it is too large for the replicas to keep, and
+    /// the client has not received it.
+    pub lost: Vec<RequestId>,
     /// Proposals that the client gave up.
     pub rejected: Vec<(RequestId, Rejection)>,
     /// Set if enough replicas report that they have evicted this client's incarnation from their client tables.
@@ -144,6 +147,7 @@ impl<M> Default for ClientOutput<M> {
         Self {
             messages: Vec::new(),
             answers: Vec::new(),
+            lost: Vec::new(),
             rejected: Vec::new(),
             ended: None,
             dissenters: BTreeSet::new(),

@@ -79,7 +79,7 @@ pub enum KvError {
     MemberNotFound,
     /// The result exceeds the size limit.
     #[error(
-        "the result exceeds the limit of {MIB} MiB or the quota, so nothing was changed; request fewer keys, or only the keys",
+        "the result exceeds the limit of {MIB} MiB, the quota or the server's memory, so nothing was changed; request fewer keys, or only the keys",
         MIB = MAX_RESULT_BYTES >> 20
     )]
     #[codec(tag = 11)]
@@ -153,10 +153,10 @@ pub enum KvError {
     /// There are too many users, roles and permissions.
     #[error("users, roles and permissions would take more than {KIB} KiB, which is the limit", KIB = MAX_AUTH_BYTES >> 10)]
     TooManyUsers,
-    /// The write was executed, but its result is too large for a store with this quota.
+    /// The write was executed, but its result is too large for the quota, or for the memory of a node or gateway.
     #[error(
-        "the write was executed, but its result, alone or with those of concurrent calls, exceeds the quota: request \
-         fewer keys, or raise quota_bytes"
+        "the write was executed, but its result, alone or with those of concurrent calls, is too large: request fewer \
+         keys, or raise quota_bytes or call_memory_bytes"
     )]
     #[codec(tag = 37)]
     ResultWithheld,

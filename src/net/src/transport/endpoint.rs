@@ -8,8 +8,11 @@ use tonic::transport::{ClientTlsConfig, Endpoint, Error};
 /// streaming RPCs, one for handshakes, and one for heartbeats.
 pub const MAX_MEMBER_CALLS: u32 = 128;
 
-/// How many bytes a peer may send on one stream before they are read.
-pub(super) const STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
+/// How many bytes a peer may send on one stream before they are read, if a message may have `max_message_bytes`.
+pub(super) const fn stream_window_bytes(max_message_bytes: usize) -> u32 {
+    (max_message_bytes / 8) as u32
+}
+
 /// How many bytes a peer may send on a whole connection before they are read: a full second on a fast link.
 pub(super) const CONNECTION_WINDOW_BYTES: u32 = 32 * 1024 * 1024;
 
@@ -49,7 +52,6 @@ pub(crate) fn dialing(address: &str, tls: Option<ClientTlsConfig>) -> Result<End
         None => Endpoint::from_shared(format!("http://{address}"))?,
     };
     let endpoint = endpoint
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT);

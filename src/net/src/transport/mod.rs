@@ -89,7 +89,7 @@ pub use faults::gate::Gate;
 pub use faults::{Direction, Effect, LinkFaults, Rule};
 pub use handshake::SharedHandshake;
 pub use links::{LinkSetup, Links};
-pub use streams::inbox::{Closed, Inbox, InboxSender, Received, inbox};
+pub use streams::inbox::{Closed, Inbox, InboxSender, Received, inbox, inbox_within};
 /// The log target for connections and links.
 const LOG: &str = "consensusctl::transport";
 

@@ -12,7 +12,7 @@
 //!    each incarnation of a client. So nothing is executed twice, and the answer to an outstanding command is never
 //!    dropped.
 //! 3. A request that is sent again is identical, byte for byte.
-//! 4. Each command is answered or rejected exactly once.
+//! 4. Each command ends exactly once: it is answered, rejected, or its answer is lost.
 //! 5. Replies count only from the newest known configuration, and only if the
 //!    [trusted checkpoint](consensusctl_core::TrustedCheckpoint) admits it. All incarnations share the configurations.
 //!

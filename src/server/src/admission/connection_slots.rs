@@ -48,6 +48,11 @@ pub fn limit_call_memory(bytes: u64) {
         .store(usize::try_from(bytes).unwrap_or(usize::MAX), Ordering::Relaxed);
 }
 
+/// How much memory calls and their messages may take, in bytes. See [`limit_call_memory`].
+pub fn call_memory() -> usize {
+    ConnectionSlots::of_this_process().limit()
+}
+
 /// Blocks until the memory of calls has risen or fallen by a quarter of its limit, or until `timeout` has passed. Returns
 /// whether it has.
 ///

@@ -4,10 +4,10 @@
 //! the same for every method and encoding. The [`Room`](crate::admission::result_queue::Room) goes into the call's
 //! [`RoomSlot`], from which the code that sends the response takes it.
 
-use consensusctl_client::proto::{Header, LARGE_RESULT};
+use consensusctl_client::proto::{Header, LARGE_RESULT, max_result_of};
 use consensusctl_kv::{KeyValue, KvError, MAX_RESULT_BYTES, Response, TxnOpResponse, TxnResponse};
 use futures_util::FutureExt as _;
-use tonic::Status;
+use tonic::metadata::MetadataMap;
 
 use super::SharedService;
 use super::caller::Caller;
@@ -19,6 +19,11 @@ type Answer = (Response, Header);
 
 pub(super) fn is_large((response, _): &Answer) -> bool {
     response.bytes() >= LARGE_RESULT
+}
+
+/// Whether a result exceeds the limit that its caller has set in `metadata`.
+pub(super) fn exceeds_callers_limit((response, _): &Answer, metadata: &MetadataMap) -> bool {
+    max_result_of(metadata).is_some_and(|max_bytes| response.bytes() > max_bytes)
 }
 
 /// Whether a result would never find room. Only a process with little memory has a lower limit than the store.
@@ -69,10 +74,7 @@ impl SharedService {
         let bytes = answer.0.bytes();
         drop(slot.take());
         if is_too_large(bytes, memory) {
-            return Err(Status::unknown(format!(
-                "the write was executed, but its result exceeds {} MiB: request fewer keys, or raise call_memory_bytes",
-                memory.max_result_bytes() >> 20
-            )));
+            return Err(store_error(KvError::ResultWithheld));
         }
         let own_bytes = if self.upstream.replica.as_ref().is_some_and(|replica| replica.writes_share_values())
         {

@@ -583,7 +583,7 @@ fn result_of<W: Workload>(result: Result<Bytes, QuorumError>) -> CheckResult<Att
             let detail = format!("a client accepts an answer that cannot be read: {error}");
             return Err(Violation::new("answers-reach-their-callers", detail));
         }
-        Err(QuorumError::Unknown(_)) => (RejectReason::TimedOut, false),
+        Err(QuorumError::Unknown(_) | QuorumError::AnswerLost) => (RejectReason::TimedOut, false),
         Err(QuorumError::Rejected(reason, _)) => (reason, true),
         Err(_) => (RejectReason::TimedOut, true),
     };

@@ -6,8 +6,8 @@ use std::io::Write as _;
 use consensusctl_client::proto::pb::etcdserverpb::kv_client::KvClient;
 use consensusctl_client::proto::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use consensusctl_client::proto::pb::etcdserverpb::{self as pb, request_op::Request};
-use consensusctl_client::{Client, Options};
-use consensusctl_kv::KeyRange;
+use consensusctl_client::{Client, Consistency, Error, Options};
+use consensusctl_kv::{DeleteRangeRequest, KeyRange, KvError, RangeRequest, TxnRequest};
 use futures_util::future::join_all;
 use tonic::transport::Channel;
 
@@ -179,6 +179,41 @@ fn a_gateway_holds_only_the_part_of_a_large_deletion_that_its_callers_watch() {
             see_all_keys().await;
             let added = mib(gateway.pid(), "VmHWM:").unwrap() - before;
             assert!(added < KEYS as u64 * 2 / 3, "{protocol}: the deletion has added {added} MiB");
+        });
+    }
+}
+
+#[test]
+fn a_small_gateway_does_not_receive_a_result_that_exceeds_its_memory() {
+    const KEYS: usize = 40;
+
+    for (protocol, nodes) in [("raft", 1), ("pbft", 4)] {
+        let lab = Lab::of(protocol, nodes, Mode::Processes);
+        lab.start().ok();
+        let gateway = Gateway::start(&lab, &["--call-memory-bytes", "33554432", "--timeout", "60s"]);
+        tokio::runtime::Runtime::new().unwrap().block_on(async {
+            fill(&mut KvClient::connect(format!("http://{}", lab.address(1))).await.unwrap(), KEYS).await;
+            let options = Options { timeout: TIMEOUT, attempt_timeout: TIMEOUT, ..Options::default() };
+            let caller = Client::connect(&[&gateway.address], options).await.unwrap();
+            let put_and_read = async |end: &'static str| {
+                let range = pb::RangeRequest { key: "k".into(), range_end: end.into(), ..Default::default() };
+                let request = txn([put("x".to_owned()), Request::RequestRange(range)]);
+                caller.txn(TxnRequest::try_from(request).unwrap()).await
+            };
+            put_and_read("k003").await.unwrap();
+            let before = mib(gateway.pid(), "VmRSS:").unwrap();
+
+            let all = DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: true };
+            for error in [put_and_read("l").await.unwrap_err(), caller.delete(all).await.unwrap_err()] {
+                assert!(matches!(error, Error::Unknown { .. }), "{protocol}: {error:?}");
+                assert_eq!(error.to_string(), KvError::ResultWithheld.to_string(), "{protocol}");
+            }
+            let added = mib(gateway.pid(), "VmHWM:").unwrap() - before;
+            assert!(added < KEYS as u64 * 3 / 4, "{protocol}: the results have added {added} MiB");
+            let rest = RangeRequest { key: "k".into(), range_end: "y".into(), ..RangeRequest::default() };
+            let rest = caller.get(rest, Consistency::Linearizable).await.unwrap().kvs;
+            let versions: Vec<_> = rest.iter().map(|kv| kv.version).collect();
+            assert_eq!(versions, [2], "{protocol}: each write takes effect once");
         });
     }
 }

@@ -17,8 +17,9 @@ use tonic::transport::Server;
 use crate::Socket;
 use crate::log_throttle::RepeatedWarning;
 use crate::tls::{self, ClientPolicy, HANDSHAKE_TIMEOUT, Roles, ServerStream, ServerTls};
+use crate::transport::MAX_MESSAGE_BYTES;
 use crate::transport::endpoint::{
-    CONNECT_TIMEOUT, CONNECTION_WINDOW_BYTES, MAX_MEMBER_CALLS, STREAM_WINDOW_BYTES,
+    CONNECT_TIMEOUT, CONNECTION_WINDOW_BYTES, MAX_MEMBER_CALLS, stream_window_bytes,
 };
 
 /// How many connections may wait for their TLS handshake. A further one ends the oldest, so that strangers who only
@@ -77,7 +78,7 @@ pub async fn serve_peers(listener: TcpListener, acceptor: Acceptor, routes: Rout
     let incoming = ReceiverStream::new(connections).filter_map(move |stream| open.admit(stream));
     let server = Server::builder()
         .max_concurrent_streams(MAX_MEMBER_CALLS)
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_stream_window_size(stream_window_bytes(MAX_MESSAGE_BYTES))
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .http2_keepalive_interval(Some(IDLE_PING_INTERVAL))
         .add_routes(routes);

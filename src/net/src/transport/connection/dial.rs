@@ -83,8 +83,9 @@ impl<P: Wire> Dialer<P> {
         tls: Option<&ClientTlsConfig>,
     ) -> Result<Self, BadAddress> {
         let node = peer.context().peer;
+        let window = endpoint::stream_window_bytes(peer.receiver.max_message_bytes());
         let endpoint = |address: &&str| match endpoint::dialing(address, tls.cloned()) {
-            Ok(endpoint) => Ok(((*address).to_owned(), endpoint)),
+            Ok(endpoint) => Ok(((*address).to_owned(), endpoint.initial_stream_window_size(window))),
             Err(error) => Err(BadAddress { node, address: (*address).to_owned(), error }),
         };
         let addresses = addresses.iter().map(endpoint).collect::<Result<_, _>>()?;

@@ -30,40 +30,39 @@ pub(crate) struct MessageReceiver<P: Wire> {
     /// Held while a message is checked. The streams of one sender alternate, so that together they get no more
     /// processor time than a single stream would.
     checking: Mutex<()>,
-    /// Limits the total size of the sender's partly received messages to [`ARRIVING_BYTES`], with one permit per byte.
+    /// Limits the total size of the sender's partly received messages, across all of its streams and connections, with
+    /// one permit per byte. It fits the largest message plus a quarter, such as a piece of a snapshot.
     budget: Semaphore,
-    /// The free space for buffering this sender's incoming data: one permit per byte, out of [`BACKLOG_BYTES`].
+    /// The free space for [buffering](crate::read_ahead()) the sender's data while its streams wait for memory, or for
+    /// room in the inbox: one permit per byte, for half of the largest message.
     backlog: Arc<Semaphore>,
 }
 
-/// How many bytes from one sender are [buffered](crate::read_ahead()) while its streams wait for memory, or for room in
-/// the inbox.
-const BACKLOG_BYTES: usize = 32 << 20;
-
-/// The memory budget in bytes for the messages of one sender that are being received, across all of its streams and
-/// connections. It fits the largest message plus a piece of a snapshot.
-const ARRIVING_BYTES: usize = MAX_MESSAGE_BYTES + (16 << 20);
-
-/// The size in bytes up to which a message does not count towards [`ARRIVING_BYTES`], so that votes never wait behind
+/// The size in bytes up to which a message does not count towards its sender's budget, so that votes never wait behind
 /// bulk data. Memory stays bounded, because a stream reads one message at a time.
 const SMALL_BYTES: usize = 64 << 10;
 
-/// How long an incoming message may wait for memory from its sender's budget, [`ARRIVING_BYTES`], before its stream is
-/// closed.
+/// How long an incoming message may wait for memory from its sender's budget before its stream is closed.
 ///
 /// The wait is limited because the memory may be held by another message, on a connection that has broken unnoticed.
 const BUDGET_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl<P: Wire> MessageReceiver<P> {
     pub(crate) fn new(context: LinkContext, checker: P::Checker, inbox: InboxSender<P::Message>) -> Self {
+        let max_bytes = inbox.max_message_bytes();
         Self {
             context,
             checker,
             inbox,
             checking: Mutex::new(()),
-            budget: Semaphore::new(ARRIVING_BYTES),
-            backlog: Arc::new(Semaphore::new(BACKLOG_BYTES)),
+            budget: Semaphore::new(max_bytes + max_bytes / 4),
+            backlog: Arc::new(Semaphore::new(max_bytes / 2)),
         }
+    }
+
+    /// The size of the largest message that is not skipped, in bytes.
+    pub(crate) fn max_message_bytes(&self) -> usize {
+        self.inbox.max_message_bytes()
     }
 
     /// Reads and delivers a stream's messages until it ends, and returns the reason why it ended.
@@ -85,7 +84,7 @@ impl<P: Wire> MessageReceiver<P> {
         ahead.during(self.deliver_all(arriving, lane, stream)).await
     }
 
-    /// Returns a callback that sets one stream's share of [`BACKLOG_BYTES`], and reports whether that many bytes were
+    /// Returns a callback that sets one stream's share of the backlog, and reports whether that many bytes were
     /// available. Dropping the callback frees the share.
     fn share_of_backlog(&self) -> impl FnMut(usize) -> bool + use<P> {
         let backlog = Arc::clone(&self.backlog);
@@ -101,8 +100,8 @@ impl<P: Wire> MessageReceiver<P> {
         }
     }
 
-    /// Returns the decoded messages of a stream. A large message counts towards the sender's [`ARRIVING_BYTES`] until
-    /// the next message is requested.
+    /// Returns the decoded messages of a stream. A large message counts towards the sender's budget until the next
+    /// message is requested.
     fn messages<'a>(
         &'a self,
         reader: MessageReader,
@@ -112,7 +111,11 @@ impl<P: Wire> MessageReceiver<P> {
         let codec = LaneCodec::<P>::new(lane, Arc::clone(&self.context.counters));
         Box::pin(try_unfold((reader, codec, None), move |(mut reader, codec, previous)| async move {
             drop(previous);
-            let length = reader.next_length(MAX_MESSAGE_BYTES).await?;
+            let mut length = reader.next_length(MAX_MESSAGE_BYTES).await?;
+            while length > self.max_message_bytes() {
+                reader.skip(length).await?;
+                length = reader.next_length(MAX_MESSAGE_BYTES).await?;
+            }
             let reserved = self.reserve(length).await?;
             let encoded = read_message(&mut reader, length, &self.context, lane, socket).await?;
             let message = codec.decode_message(encoded)?;

@@ -465,9 +465,7 @@ impl Client {
                 continue;
             };
             let votes = command.votes.insert(&reply, result);
-            // Large answers are not kept. If this client asked again too early, the replicas may have dropped an answer
-            // that is still on its way. So only the deadline ends the wait.
-            if votes >= self.members.quorum.weak() && *result != Outcome::Forgotten {
+            if votes >= self.votes_needed(result) {
                 self.accept(now, *counter, result.clone(), out);
             }
         }
@@ -475,6 +473,19 @@ impl Client {
             self.send_to_new_primary(now, |sent| sent.is_private, out);
         }
         self.send_queued(now, out);
+    }
+
+    /// How many replicas must report `result` to end the wait for a command.
+    ///
+    /// Large answers are not kept, so a replica may report an answer as forgotten while that of another is still on its
+    /// way. The wait ends only if at most f replicas are left, and the client's own replica cannot compute the answer.
+    fn votes_needed(&self, result: &Outcome) -> usize {
+        let quorum = &self.members.quorum;
+        match result {
+            Outcome::Forgotten if self.is_built_in() => usize::MAX,
+            Outcome::Forgotten => quorum.n() - quorum.f(),
+            Outcome::Answered(_) | Outcome::IncarnationEnded { .. } => quorum.weak(),
+        }
     }
 
     /// Adds the replicas whose replies contradict f + 1 others to `out.dissenters`.
@@ -491,14 +502,14 @@ impl Client {
         }
     }
 
-    /// Ends an outstanding command with a result that f + 1 replicas gave, or that the client's own replica computed.
+    /// Ends an outstanding command with a result that enough replicas gave, or that the client's own replica computed.
     fn accept(&mut self, now: Time, counter: u64, result: Outcome, out: &mut ClientOut) {
         let command = self.forget(now, counter, Ending::Answered).expect("the command is outstanding");
         self.dispute(now, &command.votes, out);
         self.await_late_replies(counter, command.votes);
         match result {
             Outcome::Answered(answer) => out.answers.push((self.request_id(counter), answer)),
-            Outcome::Forgotten => unreachable!("only the deadline ends a command whose answer is forgotten"),
+            Outcome::Forgotten => out.lost.push(self.request_id(counter)),
             Outcome::IncarnationEnded { newest } => {
                 out.ended = out.ended.max(Some(newest));
                 self.reject(counter, RejectReason::TimedOut, false, out);

@@ -18,6 +18,7 @@ struct Harness {
     now: Time,
     sent: Vec<(u64, Signed<Request>)>,
     answers: Vec<(u64, Bytes)>,
+    lost: Vec<u64>,
     rejected: Vec<(u64, Rejection)>,
     dissenters: Vec<NodeId>,
     /// The newest incarnation of the client whose session the replicas have reported as ended.
@@ -66,6 +67,7 @@ impl Harness {
             now,
             sent: Vec::new(),
             answers: Vec::new(),
+            lost: Vec::new(),
             rejected: Vec::new(),
             dissenters: Vec::new(),
             ended: None,
@@ -96,6 +98,7 @@ impl Harness {
             }
         }
         self.answers.extend(out.answers.into_iter().map(|(id, answer)| (id.counter, answer)));
+        self.lost.extend(out.lost.into_iter().map(|id| id.counter));
         self.dissenters.extend(out.dissenters);
         self.ended = self.ended.max(out.ended);
         self.rejected.extend(out.rejected.into_iter().map(|(id, rejection)| (id.counter, rejection)));
@@ -239,9 +242,25 @@ fn replicas_that_have_forgotten_a_result_do_not_end_the_wait_for_it() {
     for replica in [1, 2, 3] {
         harness.reply(replica, 0, &[(1, None)]);
     }
-    assert!(harness.answers.is_empty() && harness.rejected.is_empty());
+    assert!(harness.answers.is_empty() && harness.lost.is_empty() && harness.rejected.is_empty());
     harness.reply(1, 0, &[(1, Some("a"))]);
     assert_eq!(harness.answers, [(1, Bytes::from_static(b"a"))]);
+}
+
+#[test]
+fn an_answer_is_lost_once_too_few_replicas_can_still_send_it() {
+    // The client's id, the number of replicas, and after how many reports the answer is lost.
+    for (id, replicas, lost_after) in
+        [(CLIENT, 4, Some(3)), (CLIENT, 5, Some(4)), (CLIENT, 7, Some(5)), (4, 4, None)]
+    {
+        let mut harness = Harness::with_id(id, replicas, &Options::default());
+        harness.propose([1]);
+        let last_report = (1..=replicas).filter(|replica| *replica != id).find(|replica| {
+            harness.reply(*replica, 0, &[(1, None)]);
+            harness.lost == [1]
+        });
+        assert_eq!(last_report, lost_after, "client {id} of {replicas} replicas");
+    }
 }
 
 #[test]

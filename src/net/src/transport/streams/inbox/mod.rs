@@ -7,16 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use consensusctl_core::transport::QueueLimits;
 use consensusctl_core::{Checked, Message, NodeId};
 use consensusctl_telemetry::MessageId;
 use tokio::sync::Notify;
 
 use crate::transport::MAX_MESSAGE_BYTES;
-
-/// The maximum number of bytes that may wait in the inbox from one sender. A single message may exceed this limit.
-///
-/// The sender's outgoing queue has the same limit.
-const SENDER_BYTES: usize = MAX_MESSAGE_BYTES;
 
 /// How many messages are taken from one sender before it is the next sender's turn.
 ///
@@ -42,9 +38,15 @@ pub struct Received<M> {
 
 /// Creates an inbox in which up to `messages` messages of each sender may wait.
 pub fn inbox<M: Message>(messages: usize) -> (InboxSender<M>, Inbox<M>) {
+    inbox_within(QueueLimits { messages, bytes: MAX_MESSAGE_BYTES })
+}
+
+/// Creates an inbox with these `limits` for each sender. The links skip a message that exceeds the limit of bytes by
+/// itself, and size their buffers by that limit.
+pub fn inbox_within<M: Message>(limits: QueueLimits) -> (InboxSender<M>, Inbox<M>) {
     let state =
         InboxState { queues: BTreeMap::new(), round_robin: VecDeque::new(), senders: 1, closed: false };
-    let shared = Arc::new(SharedInbox { state: Mutex::new(state), arrived: Notify::new(), messages });
+    let shared = Arc::new(SharedInbox { state: Mutex::new(state), arrived: Notify::new(), limits });
     (InboxSender(Arc::clone(&shared)), Inbox(shared))
 }
 
@@ -64,7 +66,7 @@ pub struct Closed;
 struct SharedInbox<M> {
     state: Mutex<InboxState<M>>,
     arrived: Notify,
-    messages: usize,
+    limits: QueueLimits,
 }
 
 #[derive(Debug)]
@@ -125,6 +127,11 @@ impl<M> Drop for Inbox<M> {
 }
 
 impl<M: Message> InboxSender<M> {
+    /// The size of the largest message for this inbox, in bytes.
+    pub(crate) fn max_message_bytes(&self) -> usize {
+        self.0.limits.bytes
+    }
+
     /// Puts a message into its sender's queue. Waits while the queue is full, and fails if the inbox was dropped.
     pub async fn send(&self, received: Received<M>) -> Result<(), Closed> {
         let mut received = Some(received);
@@ -151,7 +158,8 @@ impl<M: Message> InboxSender<M> {
         let from = message.from;
         let size = message.message.get().size();
         let queue = state.queues.entry(from).or_default();
-        let full = queue.waiting.len() >= self.0.messages || queue.bytes + size > SENDER_BYTES;
+        let QueueLimits { messages, bytes } = self.0.limits;
+        let full = queue.waiting.len() >= messages || queue.bytes + size > bytes;
         if full && !queue.waiting.is_empty() {
             *received = Some(message);
             return Ok(Some(Arc::clone(&queue.room)));

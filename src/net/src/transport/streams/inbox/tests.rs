@@ -14,7 +14,7 @@ fn of(from: u64, number: u64) -> Received<ToyMessage> {
 }
 
 fn large(from: u64) -> Received<ToyMessage> {
-    checked(from, ToyMessage::Ask { number: 1, payload: vec![0; SENDER_BYTES / 2].into() })
+    checked(from, ToyMessage::Ask { number: 1, payload: vec![0; MAX_MESSAGE_BYTES / 2].into() })
 }
 
 fn senders(received: &[Received<ToyMessage>]) -> Vec<u64> {
