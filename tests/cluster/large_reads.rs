@@ -4,7 +4,7 @@ use bytes::Bytes;
 use consensusctl_client::proto::pb::etcdserverpb::kv_client::KvClient;
 use consensusctl_client::proto::pb::etcdserverpb::{self as pb, request_op, response_op};
 use consensusctl_client::{Client, Options};
-use consensusctl_kv::{Command, KvError, Op, RangeRequest, TxnOp, TxnRequest};
+use consensusctl_kv::{KvError, Op, RangeRequest, TxnOp, TxnRequest};
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use prost::Message as _;
@@ -68,9 +68,7 @@ fn read_more_than_a_reply(protocol: &'static str, nodes: usize) {
         let get = RangeRequest { key: one.key.clone(), ..RangeRequest::default() };
         let txn = TxnRequest { success: vec![TxnOp::Range(get.clone())], ..TxnRequest::default() };
         for op in [Op::Range(get), Op::Txn(txn)] {
-            let command = Command { session: None, op };
-            let error_within =
-                async |bytes| client.execute_within(command.clone(), bytes).await.unwrap().err();
+            let error_within = async |bytes| client.read_within(op.clone(), bytes).await.unwrap().err();
             assert_eq!(error_within(VALUE_BYTES).await, Some(KvError::ResultTooLarge));
             assert_eq!(error_within(2 * VALUE_BYTES).await, None);
         }

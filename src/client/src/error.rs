@@ -25,7 +25,7 @@ pub enum Error {
         endpoint: String,
     },
     /// The request may have been executed, or may be later. Repeating it is not safe.
-    #[error("{}{message}", if is_withheld(message) { "" } else { "the outcome is unknown: " })]
+    #[error("the outcome is unknown: {message}")]
     Unknown {
         /// What happened to the last attempt.
         message: String,
@@ -36,11 +36,6 @@ pub enum Error {
         /// What happened at each endpoint.
         message: String,
     },
-}
-
-/// Whether `message` says that a write has taken effect, so that only its result is unknown.
-fn is_withheld(message: &str) -> bool {
-    message.ends_with(&KvError::ResultWithheld.to_string())
 }
 
 impl Error {
@@ -115,7 +110,9 @@ impl From<QuorumError> for Error {
         };
         match error {
             QuorumError::Unknown(message) => Self::Unknown { message },
-            QuorumError::AnswerLost => Self::Unknown { message: KvError::ResultWithheld.to_string() },
+            QuorumError::AnswerLost => {
+                Self::Unknown { message: "the answer was lost, and the replicas have not kept it".to_owned() }
+            }
             QuorumError::Unreachable(message) => Self::Unreachable { message },
             QuorumError::TooFewReplicas(message) => refused(Reason::Unreachable, message),
             QuorumError::TooManyCalls => Self::too_many_requests(),

@@ -22,9 +22,11 @@ pub struct Options {
     pub tls: Option<ClientTls>,
     /// The user to log in as, if the cluster has auth enabled.
     pub user: Option<User>,
-    /// Under BFT, how many bytes the replicas' copies of one result may take together. A larger result is not received,
-    /// and its call fails.
-    pub max_copied_bytes: usize,
+    /// How many bytes the copies of one result may take together; `None` for no limit. The call of a larger result fails.
+    ///
+    /// A client holds two copies, or under BFT one from each of the replicas that it starts with. A BFT client always
+    /// has room for one value and 2 MiB.
+    pub result_memory_bytes: Option<usize>,
 }
 
 /// A user of the store, with their password.
@@ -52,7 +54,7 @@ impl Options {
         cluster_id: None,
         tls: None,
         user: None,
-        max_copied_bytes: usize::MAX,
+        result_memory_bytes: None,
     };
 }
 

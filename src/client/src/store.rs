@@ -249,9 +249,7 @@ impl Client {
     /// Deletes a key or a range of keys.
     pub async fn delete(&self, delete: DeleteRangeRequest) -> Result<DeleteRangeResponse, Error> {
         match &*self.0 {
-            ClientKind::AnyNode(nodes) => {
-                nodes.delete(delete, None, ResultLimit::OnePage).await.map_err(Error::of_write)
-            }
+            ClientKind::AnyNode(nodes) => nodes.delete(delete, None).await.map_err(Error::of_write),
             ClientKind::QuorumClient(quorum) => quorum.execute(Op::DeleteRange(delete)).await,
         }
     }
@@ -361,20 +359,20 @@ impl Client {
     /// Reads are linearizable. A command that has a session id and sequence number keeps them. Other commands are
     /// treated like this client's own.
     pub async fn execute(&self, command: Command) -> Result<Reply, Error> {
-        self.reply_to(command, ResultLimit::OnePage).await
+        self.execute_within(command, ResultLimit::OnePage).await
     }
 
-    /// Like [`execute`](Self::execute), but receives no result of more than `max_bytes`. The reply is then
-    /// [`ResultTooLarge`](KvError::ResultTooLarge) for a read, and [`ResultWithheld`](KvError::ResultWithheld) for a
-    /// write. Only a [large result](crate::proto::LARGE_RESULT) is refused.
+    /// Reads linearizably. The reply is [`ResultTooLarge`](consensusctl_kv::KvError::ResultTooLarge) instead of a result
+    /// of more than `max_bytes`, which this client then does not receive. Only a
+    /// [large result](crate::proto::LARGE_RESULT) is refused.
     ///
-    /// Under BFT, this limit holds for a range that the replicas deliver outside the log. For other results, see
-    /// [`Options::max_copied_bytes`].
-    pub async fn execute_within(&self, command: Command, max_bytes: usize) -> Result<Reply, Error> {
-        self.reply_to(command, ResultLimit::AtMost(max_bytes)).await
+    /// Under BFT, the limit holds only for a range that the replicas deliver outside the log. The client's
+    /// [own limit](Options::result_memory_bytes) holds for all results.
+    pub async fn read_within(&self, op: Op, max_bytes: usize) -> Result<Reply, Error> {
+        self.execute_within(Command { session: None, op }, ResultLimit::AtMost(max_bytes)).await
     }
 
-    async fn reply_to(&self, command: Command, limit: ResultLimit) -> Result<Reply, Error> {
+    async fn execute_within(&self, command: Command, limit: ResultLimit) -> Result<Reply, Error> {
         match &*self.0 {
             ClientKind::AnyNode(nodes) => nodes.execute(command, limit).await,
             ClientKind::QuorumClient(quorum) => quorum.reply_to(command, limit).await,

@@ -90,7 +90,7 @@ pub async fn serve_gateway(
     crate::os::memory::stop_using_huge_pages();
     let grace = options.timeout;
     let unusable = |error: ClientError| Error::usage(error.to_string());
-    let options = Options { max_copied_bytes: api::call_memory(), ..options };
+    let options = Options { result_memory_bytes: Some(api::call_memory()), ..options };
     let watcher = connector.connect(options).await.map_err(unusable)?;
     // Callers who do not log in must not get the rights of the gateway's own user or certificate.
     let client = watcher.acting_for(None);

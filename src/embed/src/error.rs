@@ -48,9 +48,9 @@ impl From<QuorumError> for VotingError {
     fn from(error: QuorumError) -> Self {
         Self(match error {
             QuorumError::Unknown(why) => CallError::OutcomeUnknown(why),
-            QuorumError::AnswerLost => CallError::OutcomeUnknown(
-                "the reply was lost, and is too large for the members to keep".to_owned(),
-            ),
+            QuorumError::AnswerLost => {
+                CallError::OutcomeUnknown("the reply was lost, and the members have not kept it".to_owned())
+            }
             QuorumError::Unreachable(why)
             | QuorumError::TooFewReplicas(why)
             | QuorumError::Rejected(_, why) => CallError::NotExecuted(why),

@@ -145,7 +145,7 @@ impl AnyNode {
                 self.get_within(range, Consistency::Linearizable, limit).await.map(Response::Range)
             }
             Op::Put(put) => self.put(put, tag).await.map(Response::Put),
-            Op::DeleteRange(delete) => self.delete(delete, tag, limit).await.map(Response::DeleteRange),
+            Op::DeleteRange(delete) => self.delete(delete, tag).await.map(Response::DeleteRange),
             Op::Txn(txn) => self.txn_within(txn, tag, limit).await.map(Response::Txn),
             Op::Compact(compaction) => self.compact(compaction, tag).await.map(Response::Compact),
             Op::OpenSession => self.open_session(self.timeouts()).await.and_then(|session| {
@@ -224,10 +224,8 @@ impl AnyNode {
         &self,
         delete: DeleteRangeRequest,
         tag: Option<SessionTag>,
-        limit: ResultLimit,
     ) -> BoxFuture<'_, Result<DeleteRangeResponse, Error>> {
-        let send =
-            move |connection, request| async move { kv(connection).delete_range(limit.mark(request)).await };
+        let send = |connection, request| async move { kv(connection).delete_range(request).await };
         let call =
             self.call(Op::DeleteRange(delete.clone()), tag, pb::DeleteRangeRequest::from(delete), send);
         Box::pin(
@@ -428,7 +426,8 @@ impl AnyNode {
 }
 
 fn endpoint(address: &str, options: &Options) -> Result<Endpoint, Error> {
-    Ok(Endpoint::new(address, options.tls.as_ref())?.of_cluster(options.cluster_id))
+    let endpoint = Endpoint::new(address, options.tls.as_ref())?.of_cluster(options.cluster_id);
+    Ok(endpoint.with_result_limit(options.result_memory_bytes.map(|bytes| bytes / 2)))
 }
 
 fn kv(connection: Connection) -> KvClient<Connection> {

@@ -16,7 +16,7 @@ use tonic::{ConnectError, Request, Status};
 
 use crate::Error;
 use crate::login::Login;
-use crate::proto::{CLUSTER, TOKEN, reason_of};
+use crate::proto::{CLUSTER, TOKEN, limit_result, reason_of};
 
 /// The size limit for answers, in bytes. A range of the whole store can be large.
 pub(crate) const MAX_ANSWER_BYTES: usize = 256 << 20;
@@ -51,6 +51,8 @@ pub(crate) struct CallMetadata {
     cluster: Option<MetadataValue<Ascii>>,
     /// Under BFT, the replica that is called.
     replica: Option<NodeId>,
+    /// The size limit for the results of calls that set no limit of their own, in bytes.
+    max_result_bytes: Option<usize>,
     login: Login,
 }
 
@@ -60,6 +62,9 @@ impl Interceptor for CallMetadata {
             if let Some(value) = value {
                 request.metadata_mut().insert(name, value);
             }
+        }
+        if let Some(bytes) = self.max_result_bytes {
+            limit_result(request.metadata_mut(), bytes);
         }
         propagate(request.metadata_mut());
         Ok(request)
@@ -105,6 +110,11 @@ impl Endpoint {
     pub(crate) fn of_cluster(self, id: Option<u64>) -> Self {
         let cluster = id.and_then(|id| format!("{id:x}").parse().ok());
         Self { metadata: CallMetadata { cluster, ..self.metadata }, ..self }
+    }
+
+    /// Asks the node to send no result of more than `max_result_bytes`, in all calls to this endpoint.
+    pub(crate) fn with_result_limit(self, max_result_bytes: Option<usize>) -> Self {
+        Self { metadata: CallMetadata { max_result_bytes, ..self.metadata }, ..self }
     }
 
     /// Marks this endpoint as that of the BFT replica `id`. Instead of the user's token, calls then carry a read-only

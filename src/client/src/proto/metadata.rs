@@ -45,9 +45,16 @@ impl ResultLimit {
     pub(crate) fn mark<T>(self, mut request: Request<T>) -> Request<T> {
         request.metadata_mut().insert(ONE_PAGE, MetadataValue::from_static("1"));
         if let Self::AtMost(bytes) = self {
-            request.metadata_mut().insert(MAX_RESULT, bytes.into());
+            limit_result(request.metadata_mut(), bytes);
         }
         request
+    }
+}
+
+/// Limits the result of a call to `bytes`, unless the call has a limit already.
+pub(crate) fn limit_result(metadata: &mut MetadataMap, bytes: usize) {
+    if !metadata.contains_key(MAX_RESULT) {
+        metadata.insert(MAX_RESULT, bytes.into());
     }
 }
 

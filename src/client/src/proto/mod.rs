@@ -41,7 +41,7 @@ pub use control::status_of;
 pub use metadata::{
     Execution, leader_of, max_result_of, outcome_of, session_of, set_leader, set_outcome, set_state, state_of,
 };
-pub(crate) use metadata::{ResultLimit, set_session};
+pub(crate) use metadata::{ResultLimit, limit_result, set_session};
 pub use names::{
     ANONYMOUS, CLUSTER, LARGE_RESULT, LEADER, ONE_PAGE, OUTCOME, REASON, REQUIRE_LEADER, SESSION, STATE,
     TOKEN,

@@ -20,6 +20,7 @@ mod users;
 mod watching;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -61,8 +62,8 @@ pub const DEFAULT_RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// scan its range.
 const MAX_ORDERED_SCANS: usize = 2;
 
-/// The size in bytes of the largest message of a replica that holds several results, with room to spare.
-const SHARED_MESSAGE_BYTES: usize = 2 << 20;
+/// The size in bytes of the largest reply that holds several results, with room to spare.
+const SHARED_REPLY_BYTES: usize = 2 << 20;
 
 /// The settings of a BFT client, which signs its requests and compares the replicas' answers: the cluster's members,
 /// and the client's own identity.
@@ -114,8 +115,8 @@ impl QuorumConfig {
 
     /// The size in bytes of the largest message that the client takes from a replica. Any single value fits.
     fn max_message_bytes(&self, options: &Options) -> usize {
-        let share = options.max_copied_bytes / self.members.len().max(1);
-        share.max(self.max_command_bytes + SHARED_MESSAGE_BYTES).min(MAX_MESSAGE_BYTES)
+        let share = options.result_memory_bytes.unwrap_or(usize::MAX) / self.members.len().max(1);
+        share.max(self.max_command_bytes + SHARED_REPLY_BYTES).min(MAX_MESSAGE_BYTES)
     }
 
     /// Checks that the keys are complete; otherwise no request could get an answer.
@@ -148,6 +149,8 @@ pub(crate) struct QuorumClient {
     members: Arc<MemberEndpoints>,
     /// The permits for [`MAX_ORDERED_SCANS`], which all clients of one background task share.
     ordered_scans: Arc<Semaphore>,
+    /// How many messages the links have skipped for their size.
+    skipped: Arc<AtomicU64>,
     pub(crate) id: NodeId,
     pub(crate) login: Login,
 }
@@ -189,6 +192,7 @@ impl QuorumClient {
         let members = Arc::new(MemberEndpoints::new(config, options, refresh)?);
         let (queue, queued) = mpsc::channel(MAX_CALLS);
         let endpoints = Arc::clone(&members);
+        let skipped = replies.skipped();
         let driver = drive(calls, replicas, queued, refreshes, replies, move |now| endpoints.follow(now));
         let driver = tokio::spawn(driver);
         let QuorumConfig { id, max_command_bytes, limits, .. } = *config;
@@ -200,6 +204,7 @@ impl QuorumClient {
             limits,
             members,
             ordered_scans: Arc::new(Semaphore::new(MAX_ORDERED_SCANS)),
+            skipped,
             id,
             login: Login::default(),
         })
@@ -210,7 +215,8 @@ impl QuorumClient {
         let queue = self.queue.clone();
         let members = Arc::clone(&self.members);
         let ordered_scans = Arc::clone(&self.ordered_scans);
-        Self { queue, driver: None, members, ordered_scans, login: login.clone(), ..*self }
+        let skipped = Arc::clone(&self.skipped);
+        Self { queue, driver: None, members, ordered_scans, skipped, login: login.clone(), ..*self }
     }
 
     /// Closes the client and waits for its background task to end.
@@ -328,25 +334,32 @@ impl QuorumClient {
             return Err(Error::refused(THIS_CLIENT, RejectReason::TooLarge));
         }
         let (caller, answer) = oneshot::channel();
+        let reply = self.reply_in(answer, reads);
         let call = QuorumCall { command, reads, deadline, caller };
         match timeout_at(deadline, self.queue.send(call)).await {
-            Ok(Ok(())) => Ok(reply_in(answer, reads)),
+            Ok(Ok(())) => Ok(reply),
             Ok(Err(_)) => Err(Error::Unreachable { message: "the client has stopped".to_owned() }),
             Err(_) => Err(Error::too_many_requests()),
         }
     }
-}
 
-/// Waits for the reply on which enough replicas agree. `reads` tells whether the command only reads.
-async fn reply_in(
-    answer: oneshot::Receiver<Result<Bytes, QuorumError>>,
-    reads: bool,
-) -> Result<Reply, Error> {
-    match answer.await.map_err(|_| stopped_during_call())? {
-        Ok(agreed) => Reply::from_bytes(agreed).map_err(|error| unreadable(&error.to_string())),
-        Err(QuorumError::AnswerLost) if reads => Ok(Err(KvError::ResultTooLarge)),
-        Err(QuorumError::AnswerLost) => Ok(Err(KvError::ResultWithheld)),
-        Err(error) => Err(error.into()),
+    /// Waits for the reply on which enough replicas agree. `reads` tells whether the command only reads.
+    fn reply_in(
+        &self,
+        answer: oneshot::Receiver<Result<Bytes, QuorumError>>,
+        reads: bool,
+    ) -> impl Future<Output = Result<Reply, Error>> + use<> {
+        let skipped = Arc::clone(&self.skipped);
+        let skipped_before = skipped.load(Ordering::Relaxed);
+        async move {
+            match answer.await.map_err(|_| stopped_during_call())? {
+                Ok(agreed) => Reply::from_bytes(agreed).map_err(|error| unreadable(&error.to_string())),
+                Err(QuorumError::AnswerLost) if skipped.load(Ordering::Relaxed) > skipped_before => {
+                    Ok(Err(if reads { KvError::ResultTooLarge } else { KvError::ResultWithheld }))
+                }
+                Err(error) => Err(error.into()),
+            }
+        }
     }
 }
 

@@ -126,8 +126,7 @@ pub struct ClientOutput<M> {
     pub messages: Vec<(NodeId, M)>,
     /// The completed requests. Each entry holds a request's id and the answer on which enough replicas agreed.
     pub answers: Vec<(RequestId, Bytes)>,
-    /// Requests that were executed, but whose answer can no longer arrive: it is too large for the replicas to keep, and
-    /// the client has not received it.
+    /// Requests that were executed, but whose answer the client has not received, and the replicas have not kept.
     pub lost: Vec<RequestId>,
     /// Proposals that the client gave up.
     pub rejected: Vec<(RequestId, Rejection)>,

@@ -153,10 +153,10 @@ pub enum KvError {
     /// There are too many users, roles and permissions.
     #[error("users, roles and permissions would take more than {KIB} KiB, which is the limit", KIB = MAX_AUTH_BYTES >> 10)]
     TooManyUsers,
-    /// The write was executed, but its result is too large for the quota, or for the memory of a node or gateway.
+    /// The request was executed, but its result is too large for the quota, or for the memory of a node or gateway.
     #[error(
-        "the write was executed, but its result, alone or with those of concurrent calls, is too large: request fewer \
-         keys, or raise quota_bytes or call_memory_bytes"
+        "the request was executed, but its result, alone or with those of concurrent calls, is too large: request \
+         fewer keys, or raise quota_bytes or call_memory_bytes"
     )]
     #[codec(tag = 37)]
     ResultWithheld,

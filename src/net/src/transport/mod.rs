@@ -60,7 +60,8 @@
 //!
 //! Bytes that are not valid gRPC, or not a message of the protocol, end only the stream or connection on which they
 //! came, with a status that says why. A message that can be decoded but fails the protocol's check is counted and
-//! skipped. The stream continues, because its other messages may be valid.
+//! skipped. The stream continues, because its other messages may be valid. A message that exceeds the
+//! [inbox's limit](inbox_within) is skipped, too, without being held.
 //!
 //! # Left out
 //!

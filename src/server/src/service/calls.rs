@@ -4,7 +4,7 @@ use std::pin::{Pin, pin};
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use consensusctl_client::proto::session_of;
+use consensusctl_client::proto::{max_result_of, session_of};
 use consensusctl_kv::{Command, KvError, Op, validate};
 use consensusctl_net::spans::RequestSpan;
 use opentelemetry::KeyValue;
@@ -14,7 +14,7 @@ use tonic::metadata::MetadataMap;
 
 use super::SharedService;
 use super::caller::Caller;
-use super::large_results::{exceeds_callers_limit, is_large, room_for_read};
+use super::large_results::{is_large, room_for_read};
 use crate::api::deadline::Deadline;
 use crate::api::errors::{CallKind, ExecuteResult, deadline_exceeded, malformed, store_error, too_large};
 use crate::observe::operation_name;
@@ -53,13 +53,11 @@ impl SharedService {
         // Passing pinned references keeps this future small: a future passed by value would be stored twice.
         let answer = pin!(async {
             let answer = self.execute(caller, command, bytes).await?;
-            if !is_large(&answer) {
-                return Ok(answer);
+            if is_large(&answer) {
+                Box::pin(self.room_for_write(caller, answer, metadata)).await
+            } else {
+                Ok(answer)
             }
-            if exceeds_callers_limit(&answer, metadata) {
-                return Err(store_error(KvError::ResultWithheld));
-            }
-            Box::pin(self.room_for_write(caller, answer)).await
         });
         within(span, pin!(self.until_deadline(metadata, CallKind::Write, answer))).await
     }
@@ -88,7 +86,7 @@ impl SharedService {
             if !is_large(&answer) {
                 return Ok(answer);
             }
-            if exceeds_callers_limit(&answer, metadata) {
+            if max_result_of(metadata).is_some_and(|most| answer.0.bytes() > most) {
                 return Err(store_error(KvError::ResultTooLarge));
             }
             Box::pin(room_for_read(caller.room_slot(), answer, read)).await

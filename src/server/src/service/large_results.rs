@@ -21,11 +21,6 @@ pub(super) fn is_large((response, _): &Answer) -> bool {
     response.bytes() >= LARGE_RESULT
 }
 
-/// Whether a result exceeds the limit that its caller has set in `metadata`.
-pub(super) fn exceeds_callers_limit((response, _): &Answer, metadata: &MetadataMap) -> bool {
-    max_result_of(metadata).is_some_and(|max_bytes| response.bytes() > max_bytes)
-}
-
 /// Whether a result would never find room. Only a process with little memory has a lower limit than the store.
 fn is_too_large(bytes: usize, memory: &ConnectionMemory) -> bool {
     memory.max_result_bytes() < MAX_RESULT_BYTES && bytes > memory.max_result_bytes()
@@ -69,11 +64,16 @@ pub(super) async fn room_for_read<F: Future<Output = ExecuteResult>>(
 
 impl SharedService {
     /// Waits for room for the `answer` to a write. A write cannot be repeated, so the answer is kept while it waits.
-    pub(super) async fn room_for_write(&self, caller: &Caller, answer: Answer) -> ExecuteResult {
+    pub(super) async fn room_for_write(
+        &self,
+        caller: &Caller,
+        answer: Answer,
+        metadata: &MetadataMap,
+    ) -> ExecuteResult {
         let Some((memory, slot)) = caller.room_slot() else { return Ok(answer) };
         let bytes = answer.0.bytes();
         drop(slot.take());
-        if is_too_large(bytes, memory) {
+        if is_too_large(bytes, memory) || max_result_of(metadata).is_some_and(|most| bytes > most) {
             return Err(store_error(KvError::ResultWithheld));
         }
         let own_bytes = if self.upstream.replica.as_ref().is_some_and(|replica| replica.writes_share_values())

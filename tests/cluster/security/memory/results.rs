@@ -64,7 +64,7 @@ fn the_results_of_writes_that_are_committed_together_do_not_pile_up() {
         let greedy = txn([vec![put("x".to_owned())], vec![Request::RequestRange(range); RANGES]].concat());
         let call = async || client.clone().txn(greedy.clone()).await.unwrap_err();
         for refusal in join_all((0..CALLS).map(|_| call())).await {
-            assert!(refusal.message().starts_with("the write was executed"), "{refusal}");
+            assert!(refusal.message().starts_with("the request was executed"), "{refusal}");
         }
     });
     assert!(node.check("writes with huge results"));
@@ -206,7 +206,10 @@ fn a_small_gateway_does_not_receive_a_result_that_exceeds_its_memory() {
             let all = DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: true };
             for error in [put_and_read("l").await.unwrap_err(), caller.delete(all).await.unwrap_err()] {
                 assert!(matches!(error, Error::Unknown { .. }), "{protocol}: {error:?}");
-                assert_eq!(error.to_string(), KvError::ResultWithheld.to_string(), "{protocol}");
+                assert!(
+                    error.to_string().ends_with(&KvError::ResultWithheld.to_string()),
+                    "{protocol}: {error}"
+                );
             }
             let added = mib(gateway.pid(), "VmHWM:").unwrap() - before;
             assert!(added < KEYS as u64 * 3 / 4, "{protocol}: the results have added {added} MiB");

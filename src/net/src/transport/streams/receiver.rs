@@ -113,6 +113,8 @@ impl<P: Wire> MessageReceiver<P> {
             drop(previous);
             let mut length = reader.next_length(MAX_MESSAGE_BYTES).await?;
             while length > self.max_message_bytes() {
+                tracing::debug!(target: crate::transport::LOG, peer = %self.context.peer, length, "message skipped");
+                self.inbox.count_skipped();
                 reader.skip(length).await?;
                 length = reader.next_length(MAX_MESSAGE_BYTES).await?;
             }

@@ -13,7 +13,6 @@ use consensusctl_telemetry::Histogram;
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::admission::connection_slots::ConnectionSlots;
 use crate::api::errors::{ExecuteResult, client_error, store_error};
 use crate::api::settings::ApiSettings;
 use crate::upstream::identities::UserIdentity;
@@ -76,14 +75,11 @@ pub(super) struct Forwarder {
     pub(super) config: GatewayConfig,
     /// How long the cluster took to answer commands.
     pub(super) requests: Histogram,
-    /// The size of the largest result that the gateway receives, in bytes. A larger range is read in pages.
-    pub(super) max_result_bytes: usize,
 }
 
 impl Forwarder {
     pub(super) fn new(config: GatewayConfig) -> Self {
-        let max_result_bytes = ConnectionSlots::of_this_process().max_result_bytes();
-        Self { config, requests: Histogram::default(), max_result_bytes }
+        Self { config, requests: Histogram::default() }
     }
 
     /// Returns the client that forwards requests for `identity`: its own client if it has one, or else the gateway's.
@@ -93,29 +89,37 @@ impl Forwarder {
 
     /// Reads linearizably. `op` must not write.
     pub(super) async fn read(&self, identity: &UserIdentity, op: Op) -> ExecuteResult {
-        self.execute_within(identity, Command { session: None, op }, self.max_result_bytes).await
+        self.execute(identity, Command { session: None, op }).await
     }
 
-    /// Executes a command on the cluster, and fails instead of receiving a result of more than `max_bytes`.
-    pub(super) async fn execute_within(
-        &self,
-        identity: &UserIdentity,
-        command: Command,
-        max_bytes: usize,
-    ) -> ExecuteResult {
+    /// Executes a command on the cluster.
+    pub(super) async fn execute(&self, identity: &UserIdentity, command: Command) -> ExecuteResult {
         let began = Instant::now();
         // Each scrape of the metrics causes a shared read, which must not count as a request.
         let counts = command.op != Op::Auth(AuthOp::Status);
         let client = self.client_for(identity);
         let read = command.op.reads_one_key().then(|| command.clone());
-        let mut reply = client.execute_within(command, max_bytes).await.map_err(client_error)?;
+        let mut reply = client.execute(command).await.map_err(client_error)?;
         // Other reads have used up the room of its slot. The first of each slot succeeds. Larger reads are paged.
         while let (Err(KvError::SlotResultsTooLarge), Some(read)) = (&reply, &read) {
-            reply = client.execute_within(read.clone(), max_bytes).await.map_err(client_error)?;
+            reply = client.execute(read.clone()).await.map_err(client_error)?;
         }
         if counts {
             self.requests.add(began.elapsed());
         }
+        Ok((reply.map_err(store_error)?, self.base_header()))
+    }
+
+    /// Reads linearizably, and fails instead of receiving a result of more than `max_bytes`.
+    pub(super) async fn read_within(
+        &self,
+        identity: &UserIdentity,
+        op: Op,
+        max_bytes: usize,
+    ) -> ExecuteResult {
+        let began = Instant::now();
+        let reply = self.client_for(identity).read_within(op, max_bytes).await.map_err(client_error)?;
+        self.requests.add(began.elapsed());
         Ok((reply.map_err(store_error)?, self.base_header()))
     }
 

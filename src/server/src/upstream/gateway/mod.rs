@@ -46,7 +46,7 @@ use super::no_space::SpaceAlarm;
 use super::read_points::ReadPoints;
 use super::reports::Reporting;
 use super::store::{CallerAccess, RequestTicket, StoreAccess};
-use crate::admission::connection_slots::{ConnectionMemory, call_memory};
+use crate::admission::connection_slots::{ConnectionMemory, ConnectionSlots};
 use crate::admission::fair_queue::{FairQueue, Permit};
 use crate::admission::result_queue::capacity_for_results;
 use crate::admission::work::{Lane, Work};
@@ -72,6 +72,8 @@ pub(crate) struct GatewayUpstream {
     forwarder: Arc<Forwarder>,
     /// The memory for results that are being received from the cluster, in bytes.
     fetches: FairQueue,
+    /// The size in bytes above which a result has to be read in pages.
+    max_result_bytes: usize,
     feed: Feed,
     work: Work,
     read_points: Arc<ReadPoints>,
@@ -88,9 +90,11 @@ impl GatewayUpstream {
         let feed = Feed::new(config.watcher.clone(), work.clone(), config.orders_reads());
         let forwarder = Arc::new(Forwarder::new(config));
         let read_points = ReadPoints::start(forwarder.clone());
+        let slots = ConnectionSlots::of_this_process();
         let this = Arc::new(Self {
             forwarder,
-            fetches: FairQueue::new(capacity_for_results(call_memory())),
+            fetches: FairQueue::new(capacity_for_results(slots.limit())),
+            max_result_bytes: slots.max_result_bytes(),
             feed,
             work,
             read_points: Arc::clone(&read_points),
@@ -109,15 +113,10 @@ impl GatewayUpstream {
         }
     }
 
-    /// Passes an admitted command to the cluster, for a result of up to `max_bytes`. Under BFT, a read may enter the log, too.
-    async fn forward_within(
-        &self,
-        command: Command,
-        ticket: RequestTicket,
-        max_bytes: usize,
-    ) -> ExecuteResult {
+    /// Passes an admitted command to the cluster. Under BFT, a read may enter the log, too.
+    async fn forward(&self, command: Command, ticket: RequestTicket) -> ExecuteResult {
         let guard = self.read_points.guard(&command.op, ticket.permit.as_ref());
-        let answer = self.forwarder.execute_within(&ticket.identity, command, max_bytes).await;
+        let answer = self.forwarder.execute(&ticket.identity, command).await;
         guard.on_answer(&answer);
         answer
     }
@@ -136,9 +135,7 @@ impl GatewayUpstream {
             Op::Txn(_) => usize::MAX,
             _ => return None,
         };
-        Some(
-            max_values.saturating_mul(config.settings.max_request_bytes).min(self.forwarder.max_result_bytes),
-        )
+        Some(max_values.saturating_mul(config.settings.max_request_bytes).min(self.max_result_bytes))
     }
 
     /// Reads, after reserving `result_bytes` of memory for the result.
@@ -156,7 +153,10 @@ impl GatewayUpstream {
         let reserve = || self.fetches.acquire_many(&flow, result_bytes);
         let read_within = async |max_bytes| {
             let ticket = caller.admit(op, bytes).await?;
-            self.forward_within(Command { session: None, op: op.clone() }, ticket, max_bytes).await
+            let guard = self.read_points.guard(op, ticket.permit.as_ref());
+            let answer = self.forwarder.read_within(&ticket.identity, op.clone(), max_bytes).await;
+            guard.on_answer(&answer);
+            answer
         };
         let _reservation = match reserve().now_or_never() {
             Some(reservation) => reservation,
@@ -165,7 +165,7 @@ impl GatewayUpstream {
                 answer => return answer,
             },
         };
-        read_within(self.forwarder.max_result_bytes).await
+        read_within(self.max_result_bytes).await
     }
 
     /// Waits for a caller's turn to ask the nodes about themselves. Their answers may be slow, and must not keep writes
@@ -187,12 +187,12 @@ impl StoreAccess for GatewayUpstream {
         if ticket.bytes >= LARGE_WRITE_BYTES && self.space_alarm.concerns(&command.op) {
             self.space_alarm.check(|op| self.forwarder.read(&ticket.identity, op)).await?;
         }
-        let answer = self.forward_within(command, ticket, self.forwarder.max_result_bytes).await;
+        let answer = self.forward(command, ticket).await;
         answer.inspect_err(|status| self.space_alarm.on_refusal(status))
     }
 
     async fn read(&self, op: Op, ticket: RequestTicket) -> ExecuteResult {
-        self.forward_within(Command { session: None, op }, ticket, self.forwarder.max_result_bytes).await
+        self.forward(Command { session: None, op }, ticket).await
     }
 
     async fn read_nearest(&self, op: Op, ticket: RequestTicket) -> ExecuteResult {

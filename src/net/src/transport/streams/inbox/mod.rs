@@ -5,6 +5,7 @@
 //! few messages from each in turn. While a sender's queue is full, only that sender's streams wait.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use consensusctl_core::transport::QueueLimits;
@@ -46,7 +47,12 @@ pub fn inbox<M: Message>(messages: usize) -> (InboxSender<M>, Inbox<M>) {
 pub fn inbox_within<M: Message>(limits: QueueLimits) -> (InboxSender<M>, Inbox<M>) {
     let state =
         InboxState { queues: BTreeMap::new(), round_robin: VecDeque::new(), senders: 1, closed: false };
-    let shared = Arc::new(SharedInbox { state: Mutex::new(state), arrived: Notify::new(), limits });
+    let shared = Arc::new(SharedInbox {
+        state: Mutex::new(state),
+        arrived: Notify::new(),
+        limits,
+        skipped: Arc::default(),
+    });
     (InboxSender(Arc::clone(&shared)), Inbox(shared))
 }
 
@@ -67,6 +73,7 @@ struct SharedInbox<M> {
     state: Mutex<InboxState<M>>,
     arrived: Notify,
     limits: QueueLimits,
+    skipped: Arc<AtomicU64>,
 }
 
 #[derive(Debug)]
@@ -179,6 +186,11 @@ impl<M: Message> InboxSender<M> {
         self.0.lock().queues.retain(|id, queue| !senders.contains(id) || !queue.waiting.is_empty());
     }
 
+    /// Counts a message that is too large, for [`Inbox::skipped`].
+    pub(crate) fn count_skipped(&self) {
+        self.0.skipped.fetch_add(1, Ordering::Relaxed);
+    }
+
     /// Counts a refused message, for [`Inbox::take_refused`].
     pub(crate) fn refused(&self, from: NodeId) {
         let mut state = self.0.lock();
@@ -188,6 +200,11 @@ impl<M: Message> InboxSender<M> {
 }
 
 impl<M: Message> Inbox<M> {
+    /// The counter of the messages that were too large for this inbox.
+    pub fn skipped(&self) -> Arc<AtomicU64> {
+        Arc::clone(&self.0.skipped)
+    }
+
     /// Takes up to `limit` messages, from all senders in turn, and waits until there is at least one. Returns their
     /// number: 0 if there will be no more.
     pub async fn recv_many(&mut self, into: &mut Vec<Received<M>>, limit: usize) -> usize {
