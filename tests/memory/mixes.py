@@ -85,7 +85,7 @@ def _draw_crowd(rng: random.Random, contents: Contents) -> Crowd:
     drawn = [_Request(shape, variant, contents).draw(METHODS[method].input_type) for variant in range(VARIANTS)]
     requests = [encode_request(method, fields) for fields in drawn]
     callers = min(rng.choice([1, 16, 128, 512, 2048]), MAX_CROWD_BYTES // (len(requests[0]) + 1))
-    connections = min(callers, rng.choice([1, 8, 128]))
+    connections = min(callers, rng.choice([1, 8, 128, 512]))
     pause = rng.choice([0, 0, 0.5, 60])
     return Crowd(method, requests, _describe(drawn[0]), callers, connections, pause, rng.random() < 0.15)
 

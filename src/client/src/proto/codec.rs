@@ -134,9 +134,9 @@ fn count(
         let Some(field) = message.get_field(number) else { continue };
         let kind = field.kind();
         if field.is_list() || field.is_map() {
-            // Each byte of packed numbers can be an item.
+            // Packed numbers are varints, each of which ends with a byte below 128.
             let is_number = !matches!(kind, Kind::Message(_) | Kind::String | Kind::Bytes);
-            let items = if is_number { content.len().max(1) } else { 1 };
+            let items = if is_number { content.iter().filter(|byte| **byte < 128).count().max(1) } else { 1 };
             *room = room.checked_sub(items).ok_or(Refusal::TooManyItems)?;
         }
         if let Kind::Message(inner) = kind
@@ -201,6 +201,8 @@ impl<U: Name + Default> Decoder for BoundedDecoder<U> {
 
 #[cfg(test)]
 mod tests {
+    use prost_reflect::FieldDescriptor;
+
     use super::*;
     use crate::proto::pb::etcdserverpb as pb;
 
@@ -221,8 +223,23 @@ mod tests {
 
     #[test]
     fn packed_numbers_are_items() {
-        let filters = |count| pb::WatchCreateRequest { filters: vec![0; count], ..Default::default() };
-        assert_eq!(items(&filters(FEW_ITEMS)), Some(FEW_ITEMS));
-        assert_eq!(items(&filters(FEW_ITEMS + 1)), None);
+        for number in [0, 600_000, -1] {
+            let filters =
+                |count| pb::WatchCreateRequest { filters: vec![number; count], ..Default::default() };
+            assert_eq!(items(&filters(FEW_ITEMS)), Some(FEW_ITEMS), "{number}");
+            assert_eq!(items(&filters(FEW_ITEMS + 1)), None, "{number}");
+        }
+    }
+
+    #[test]
+    fn all_lists_of_numbers_are_varints() {
+        use Kind::{Double, Fixed32, Fixed64, Float, Sfixed32, Sfixed64};
+        for message in POOL.all_messages() {
+            for list in message.fields().filter(FieldDescriptor::is_list) {
+                let has_fixed_width =
+                    matches!(list.kind(), Double | Fixed32 | Fixed64 | Float | Sfixed32 | Sfixed64);
+                assert!(!has_fixed_width, "{}", list.full_name());
+            }
+        }
     }
 }

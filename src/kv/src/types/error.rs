@@ -79,7 +79,7 @@ pub enum KvError {
     MemberNotFound,
     /// The result exceeds the size limit.
     #[error(
-        "the result exceeds the limit of {MIB} MiB, the quota or the server's memory, so nothing was changed; request fewer keys, or only the keys",
+        "the result exceeds the limit of {MIB} MiB, the quota or the server's memory, so nothing was changed; request fewer keys or only the keys, or raise these limits",
         MIB = MAX_RESULT_BYTES >> 20
     )]
     #[codec(tag = 11)]

@@ -111,8 +111,8 @@ struct SlotPool {
 struct OpenConnections {
     next: u64,
     slots: BTreeMap<u64, Arc<SlotState>>,
-    /// The connection that has been told to close, and has not closed yet.
-    closing: Option<u64>,
+    /// The connections that have been told to close and have not closed yet, with the memory that each held then.
+    closing: BTreeMap<u64, usize>,
 }
 
 #[derive(Default)]
@@ -240,16 +240,13 @@ impl ConnectionSlots {
 }
 
 impl OpenConnections {
-    /// Tells one connection to close, unless a connection is already closing. Returns whether a connection was told to
-    /// close.
+    /// Tells one more connection to close. Returns whether there was one.
     ///
     /// First chooses the client address whose connections have the greatest total `weight`. Among these connections,
     /// chooses the one with the lowest `key`. A connection with a weight of zero is never chosen.
     fn evict<K: Ord>(&mut self, weight: impl Fn(&SlotState) -> usize, key: impl Fn(&SlotState) -> K) -> bool {
-        if self.closing.is_some() {
-            return false;
-        }
-        let clients = self.slots.iter().filter(|(_, slot)| weight(slot) > 0);
+        let clients =
+            self.slots.iter().filter(|(number, slot)| weight(slot) > 0 && !self.closing.contains_key(number));
         let mut weights = BTreeMap::<&Principal, usize>::new();
         for (_, slot) in clients.clone() {
             *weights.entry(&slot.flow.principal).or_default() += weight(slot);
@@ -257,19 +254,26 @@ impl OpenConnections {
         let rank = |slot: &SlotState| (Reverse(weights.get(&slot.flow.principal).copied()), key(slot));
         let Some((number, slot)) = clients.min_by_key(|(_, slot)| rank(slot)) else { return false };
         slot.evict();
-        self.closing = Some(*number);
+        self.closing.insert(*number, slot.held.load(Ordering::Relaxed));
         true
     }
 
-    fn evict_largest(&mut self, limit: usize) {
+    /// Closes a connection, unless those that are closing will free `missing_bytes`.
+    ///
+    /// Waiting for each connection to close would not do, because the others meanwhile take more than it frees.
+    fn evict_largest(&mut self, missing_bytes: usize, limit: usize) {
         let held = |slot: &SlotState| slot.held.load(Ordering::Relaxed);
-        if self.evict(held, |slot| Reverse(held(slot))) {
+        if self.closing.values().sum::<usize>() < missing_bytes
+            && self.evict(held, |slot| Reverse(held(slot)))
+        {
             log_reached(Limit::CallMemory, limit as u64);
         }
     }
 
     fn evict_longest_idle(&mut self, capacity: usize) {
-        if self.evict(|slot| (!slot.is_kept.load(Ordering::Acquire)).into(), SlotState::last_active) {
+        if self.closing.is_empty()
+            && self.evict(|slot| (!slot.is_kept.load(Ordering::Acquire)).into(), SlotState::last_active)
+        {
             log_reached(Limit::Connections, capacity as u64);
         }
     }
@@ -336,7 +340,7 @@ impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         let mut open = self.slots.lock();
         open.slots.remove(&self.number);
-        open.closing.take_if(|closing| *closing == self.number);
+        open.closing.remove(&self.number);
         self.slots.0.freed.notify_one();
     }
 }
@@ -430,7 +434,7 @@ impl ConnectionMemory {
         let mut next_eviction = Instant::now() + patience;
         while slots.0.held.load(Ordering::Relaxed) + more > most && !self.is_evicted() {
             if Instant::now() >= next_eviction {
-                slots.lock().evict_largest(slots.limit());
+                slots.lock().evict_largest(1, slots.limit());
                 // The calls of that connection need time to free their memory.
                 next_eviction = Instant::now() + POLL;
             }
@@ -483,7 +487,7 @@ impl HeldMemory {
         state.held.fetch_add(change, Ordering::Relaxed);
         let all = slots.0.held.fetch_add(change, Ordering::Relaxed).wrapping_add(change);
         if bytes > self.bytes && all > slots.limit() {
-            slots.lock().evict_largest(slots.limit());
+            slots.lock().evict_largest(all - slots.limit(), slots.limit());
         } else if bytes < self.bytes {
             slots.0.memory_freed.notify_one();
         }
@@ -518,13 +522,25 @@ mod tests {
 
     const CALLER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
+    fn closing(slots: &ConnectionSlots) -> Vec<u64> {
+        slots.lock().closing.keys().copied().collect()
+    }
+
+    #[tokio::test]
+    async fn connections_are_closed_as_fast_as_they_exceed_the_memory() {
+        let slots = ConnectionSlots::new(100);
+        let all = futures_util::future::join_all((0..100).map(|_| slots.take(CALLER))).await;
+        let _held: Vec<_> = all.iter().map(|slot| slot.memory().hold(slots.limit() / 10)).collect();
+        assert_eq!(all.iter().filter(|slot| !slot.memory().is_evicted()).count(), 10);
+    }
+
     #[tokio::test]
     async fn an_address_with_many_connections_displaces_only_its_own() {
         let slots = ConnectionSlots::new(3);
         let all =
             [slots.take([127, 0, 0, 2].into()).await, slots.take(CALLER).await, slots.take(CALLER).await];
         assert!(slots.take(CALLER).now_or_never().is_none());
-        assert_eq!(slots.lock().closing, Some(all[1].number));
+        assert_eq!(closing(&slots), [all[1].number]);
     }
 
     #[tokio::test]
@@ -578,13 +594,9 @@ mod tests {
         }
         let slowed = [&one, &two, &other].map(ConnectionSlot::holds_scarce_memory);
         assert_eq!(slowed, [false, false, true], "only the last has more than an equal share");
-        assert_eq!(slots.lock().closing, None, "there is enough memory");
+        assert!(closing(&slots).is_empty(), "there is enough memory");
         held[1].set(slots.limit() / 16 * 3 + 1);
-        assert_eq!(
-            slots.lock().closing,
-            Some(one.number),
-            "although another address has a larger connection"
-        );
+        assert_eq!(closing(&slots), [one.number], "although another address has a larger connection");
         drop(held);
         assert_eq!(slots.0.held.load(Ordering::Relaxed), 0);
     }
