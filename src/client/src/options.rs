@@ -25,7 +25,7 @@ pub struct Options {
     /// How many bytes the copies of one result may take together; `None` for no limit. The call of a larger result fails.
     ///
     /// A client holds two copies, or under BFT one from each of the replicas that it starts with. A BFT client always
-    /// has room for one value and 2 MiB.
+    /// has room for one value and 2 MiB. Watches are not limited, and without BFT, nor are the writes of `execute_all`.
     pub result_memory_bytes: Option<usize>,
 }
 

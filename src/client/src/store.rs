@@ -367,7 +367,7 @@ impl Client {
     /// [large result](crate::proto::LARGE_RESULT) is refused.
     ///
     /// Under BFT, the limit holds only for a range that the replicas deliver outside the log. The client's
-    /// [own limit](Options::result_memory_bytes) holds for all results.
+    /// [own limit](Options::result_memory_bytes) also holds for results from the log.
     pub async fn read_within(&self, op: Op, max_bytes: usize) -> Result<Reply, Error> {
         self.execute_within(Command { session: None, op }, ResultLimit::AtMost(max_bytes)).await
     }
