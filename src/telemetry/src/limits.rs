@@ -71,7 +71,7 @@ impl Limit {
             Self::CallMemory => (
                 "call_memory_bytes",
                 "for requests and unread responses",
-                "the address that holds the most loses a connection",
+                "the address that holds the most loses a request or a connection",
                 MORE_FOR_CALLS,
             ),
             Self::Connections => (

@@ -25,11 +25,14 @@ use consensusctl_telemetry::{Limit, Usage};
 use nix::sys::resource::{Resource, getrlimit};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
+use tonic::Status;
 
 use super::budget::{default_call_memory, log_reached, max_connections, memory_budget};
 use super::members::MemberAccount;
 use super::result_queue::{ConnectionResults, POLL, ResultQueue, Room};
+use super::stream_limit::{StreamHolder, StreamLimit};
 use super::throttle::{CpuBudget, Throttle};
+use crate::api::errors::too_many_requests;
 use crate::api::flow::{Flow, Principal};
 
 /// The number of file descriptors that incoming connections must leave free for logs, snapshots, peer links and other
@@ -79,7 +82,7 @@ const MUCH_BYTES: usize = 1 << 20;
 /// How long a large result waits for memory that other calls hold.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a large request waits for such memory. Its data keeps arriving in the meantime.
+/// How long a large request waits for such memory.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Limits the number of open connections, and their memory, across all ports of a process. Each connection occupies one
@@ -104,6 +107,8 @@ struct SlotPool {
     limit: AtomicUsize,
     /// The queue for large results. It is created on first use, when the memory limit is known.
     results: OnceLock<Arc<ResultQueue>>,
+    /// Limits the bytes of the large requests that wait for memory. Also created on first use.
+    waiting_requests: OnceLock<StreamLimit>,
     budget: Arc<CpuBudget>,
 }
 
@@ -176,6 +181,7 @@ impl ConnectionSlots {
             held_at_swing: AtomicUsize::new(0),
             memory_freed: Notify::new(),
             results: OnceLock::new(),
+            waiting_requests: OnceLock::new(),
             limit: AtomicUsize::new(default_call_memory(memory_budget())),
             budget: Arc::new(CpuBudget::new()),
         }))
@@ -205,6 +211,16 @@ impl ConnectionSlots {
 
     fn is_plentiful_with(&self, more_bytes: usize) -> bool {
         self.0.held.load(Ordering::Relaxed) + more_bytes < self.limit() / 4
+    }
+
+    /// The part of the memory, in bytes, that is left to small calls and to the data of waiting requests.
+    fn headroom(&self) -> usize {
+        self.limit() / 8
+    }
+
+    /// Whether there is room for a large request or result of `bytes`.
+    fn has_room_for(&self, bytes: usize) -> bool {
+        self.0.held.load(Ordering::Relaxed) + bytes + self.headroom() <= self.limit()
     }
 
     fn now(&self) -> u64 {
@@ -414,25 +430,36 @@ impl ConnectionMemory {
     /// after [`MEMORY_TIMEOUT`], the address that holds the most memory loses a connection.
     pub(crate) async fn reserve(&self, bytes: usize) -> (Room, HeldMemory) {
         let room = self.take_turn(bytes).await;
-        // The last eighth is left to requests.
-        self.wait_for_memory(bytes, self.slots.limit() / 8 * 7, MEMORY_TIMEOUT).await;
+        self.wait_for_memory(bytes, MEMORY_TIMEOUT).await;
         (room, self.hold(bytes))
     }
 
     /// Waits until `bytes` of memory are available for a large request. If the memory is still in use after
     /// [`REQUEST_TIMEOUT`], the address that holds the most memory loses a connection. Members and the operator do not wait.
-    pub(crate) async fn wait_for_request(&self, bytes: usize) {
-        if !self.state.is_kept.load(Ordering::Acquire) {
-            self.wait_for_memory(bytes, self.slots.limit(), REQUEST_TIMEOUT).await;
+    ///
+    /// The data of a waiting request keeps arriving, and would displace the requests that are being served. So the waiting
+    /// requests share the [headroom](ConnectionSlots::headroom), and those that exceed it are refused.
+    pub(crate) async fn wait_for_request(&self, bytes: usize) -> Result<(), Status> {
+        let Self { state, slots } = self;
+        if state.is_kept.load(Ordering::Acquire) || slots.has_room_for(bytes) {
+            return Ok(());
+        }
+        let waiting =
+            slots.0.waiting_requests.get_or_init(|| StreamLimit::new(Limit::CallMemory, slots.headroom()));
+        let request = StreamHolder::new(state.flow.clone());
+        let _share = waiting.take(&request, bytes.min(slots.headroom())).ok_or_else(too_many_requests)?;
+        tokio::select! {
+            () = self.wait_for_memory(bytes, REQUEST_TIMEOUT) => Ok(()),
+            _ = request.evicted() => Err(too_many_requests()),
         }
     }
 
-    /// Waits until all connections would hold at `most` this many bytes with `more` bytes. Closes connections to that end
-    /// once `patience` has passed, and ends if this connection is among them.
-    async fn wait_for_memory(&self, more: usize, most: usize, patience: Duration) {
+    /// Waits until there is room for `bytes`. Closes connections to that end once `patience` has passed, and ends if this
+    /// connection is among them.
+    async fn wait_for_memory(&self, bytes: usize, patience: Duration) {
         let slots = &self.slots;
         let mut next_eviction = Instant::now() + patience;
-        while slots.0.held.load(Ordering::Relaxed) + more > most && !self.is_evicted() {
+        while !slots.has_room_for(bytes) && !self.is_evicted() {
             if Instant::now() >= next_eviction {
                 slots.lock().evict_largest(1, slots.limit());
                 // The calls of that connection need time to free their memory.
@@ -614,6 +641,24 @@ mod tests {
         let memory = reader.memory();
         tokio::join!(memory.reserve(1 << 20), closing);
         assert!(began.elapsed() >= MEMORY_TIMEOUT);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn of_too_many_waiting_requests_those_of_the_address_with_the_most_are_refused() {
+        let slots = ConnectionSlots::new(2);
+        let [busy, other] = [slots.take(CALLER).await, slots.take([127, 0, 0, 2].into()).await];
+        let [busy, other] = [&busy, &other].map(ConnectionSlot::memory);
+        let held = busy.hold(slots.limit() - slots.headroom());
+        let wait =
+            async |memory: &ConnectionMemory| memory.wait_for_request(slots.headroom() / 2).await.is_ok();
+        let answer = async {
+            tokio::time::sleep(REQUEST_TIMEOUT / 2).await;
+            drop(held);
+        };
+        let (admitted, ()) =
+            tokio::join!(futures_util::future::join_all([&busy, &busy, &busy, &other].map(&wait)), answer);
+        assert_eq!(admitted, [true, false, false, true]);
+        assert!(!busy.is_evicted());
     }
 
     #[tokio::test]

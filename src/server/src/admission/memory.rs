@@ -144,7 +144,7 @@ pub(crate) fn count_request(
             task.join_next().await.transpose()?.transpose()?;
         }
         if messages.largest > waiting {
-            memory.wait_for_request(messages.largest - waiting).await;
+            memory.wait_for_request(messages.largest - waiting).await?;
             count(messages.largest);
         }
         // Otherwise, all compressed messages that have already arrived would still be inflated.

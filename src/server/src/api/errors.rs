@@ -162,6 +162,11 @@ pub(crate) fn too_large() -> Status {
     never_executed_because(RejectReason::TooLarge)
 }
 
+/// The status for a request for which there is no memory at the moment.
+pub(crate) fn too_many_requests() -> Status {
+    never_executed_because(RejectReason::TooManyRequests)
+}
+
 /// Translates the gRPC library's error for a message that is too large or too deeply nested into the error that clients
 /// expect. Returns `None` for all other errors.
 ///

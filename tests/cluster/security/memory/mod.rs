@@ -9,6 +9,7 @@
 mod adversary;
 mod attack;
 mod frames;
+mod requests;
 mod results;
 
 use std::fs;

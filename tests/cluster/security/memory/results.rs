@@ -34,7 +34,7 @@ async fn fill(client: &mut KvClient<Channel>, keys: usize) {
     }
 }
 
-fn one_node(protocol: &'static str, call_memory_mib: usize) -> Lab {
+pub(super) fn one_node(protocol: &'static str, call_memory_mib: usize) -> Lab {
     let lab = Lab::of(protocol, 1, Mode::Processes);
     let members = std::fs::read_to_string(lab.config()).unwrap();
     std::fs::write(lab.config(), format!("call_memory_bytes = {}\n{members}", call_memory_mib << 20))
