@@ -14,7 +14,7 @@
 //! [accounts of their own](super::members) instead.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, LazyLock, Mutex, MutexGuard, OnceLock};
@@ -116,8 +116,8 @@ struct SlotPool {
 struct OpenConnections {
     next: u64,
     slots: BTreeMap<u64, Arc<SlotState>>,
-    /// The connections that have been told to close and have not closed yet, with the memory that each held then.
-    closing: BTreeMap<u64, usize>,
+    /// The connections that have been told to close and have not closed yet.
+    closing: BTreeSet<u64>,
 }
 
 #[derive(Default)]
@@ -262,7 +262,7 @@ impl OpenConnections {
     /// chooses the one with the lowest `key`. A connection with a weight of zero is never chosen.
     fn evict<K: Ord>(&mut self, weight: impl Fn(&SlotState) -> usize, key: impl Fn(&SlotState) -> K) -> bool {
         let clients =
-            self.slots.iter().filter(|(number, slot)| weight(slot) > 0 && !self.closing.contains_key(number));
+            self.slots.iter().filter(|(number, slot)| weight(slot) > 0 && !self.closing.contains(*number));
         let mut weights = BTreeMap::<&Principal, usize>::new();
         for (_, slot) in clients.clone() {
             *weights.entry(&slot.flow.principal).or_default() += weight(slot);
@@ -270,7 +270,7 @@ impl OpenConnections {
         let rank = |slot: &SlotState| (Reverse(weights.get(&slot.flow.principal).copied()), key(slot));
         let Some((number, slot)) = clients.min_by_key(|(_, slot)| rank(slot)) else { return false };
         slot.evict();
-        self.closing.insert(*number, slot.held.load(Ordering::Relaxed));
+        self.closing.insert(*number);
         true
     }
 
@@ -279,9 +279,8 @@ impl OpenConnections {
     /// Waiting for each connection to close would not do, because the others meanwhile take more than it frees.
     fn evict_largest(&mut self, missing_bytes: usize, limit: usize) {
         let held = |slot: &SlotState| slot.held.load(Ordering::Relaxed);
-        if self.closing.values().sum::<usize>() < missing_bytes
-            && self.evict(held, |slot| Reverse(held(slot)))
-        {
+        let closing_bytes: usize = self.closing.iter().map(|number| held(&self.slots[number])).sum();
+        if closing_bytes < missing_bytes && self.evict(held, |slot| Reverse(held(slot))) {
             log_reached(Limit::CallMemory, limit as u64);
         }
     }
@@ -434,24 +433,39 @@ impl ConnectionMemory {
         (room, self.hold(bytes))
     }
 
-    /// Waits until `bytes` of memory are available for a large request. If the memory is still in use after
+    /// Waits until `bytes` of memory are available for a large message. If the memory is still in use after
     /// [`REQUEST_TIMEOUT`], the address that holds the most memory loses a connection. Members and the operator do not wait.
+    pub(crate) async fn wait_for_message(&self, bytes: usize) {
+        if self.must_wait_for(bytes) {
+            self.wait_for_memory(bytes, REQUEST_TIMEOUT).await;
+        }
+    }
+
+    /// Like [`wait_for_message`](Self::wait_for_message), for the message that begins a call.
     ///
     /// The data of a waiting request keeps arriving, and would displace the requests that are being served. So the waiting
     /// requests share the [headroom](ConnectionSlots::headroom), and those that exceed it are refused.
     pub(crate) async fn wait_for_request(&self, bytes: usize) -> Result<(), Status> {
-        let Self { state, slots } = self;
-        if state.is_kept.load(Ordering::Acquire) || slots.has_room_for(bytes) {
+        if !self.must_wait_for(bytes) {
             return Ok(());
         }
-        let waiting =
-            slots.0.waiting_requests.get_or_init(|| StreamLimit::new(Limit::CallMemory, slots.headroom()));
+        let Self { state, slots } = self;
+        let waiting = slots.0.waiting_requests.get_or_init(|| StreamLimit::new(None, slots.headroom()));
         let request = StreamHolder::new(state.flow.clone());
-        let _share = waiting.take(&request, bytes.min(slots.headroom())).ok_or_else(too_many_requests)?;
+        let refusal = || {
+            log_reached(Limit::CallMemory, slots.limit() as u64);
+            too_many_requests()
+        };
+        // A larger share could not be won from an address that fills the headroom.
+        let _share = waiting.take(&request, bytes.min(slots.headroom() / 2)).ok_or_else(refusal)?;
         tokio::select! {
             () = self.wait_for_memory(bytes, REQUEST_TIMEOUT) => Ok(()),
-            _ = request.evicted() => Err(too_many_requests()),
+            _ = request.evicted() => Err(refusal()),
         }
+    }
+
+    fn must_wait_for(&self, bytes: usize) -> bool {
+        !self.state.is_kept.load(Ordering::Acquire) && !self.slots.has_room_for(bytes)
     }
 
     /// Waits until there is room for `bytes`. Closes connections to that end once `patience` has passed, and ends if this
@@ -550,7 +564,7 @@ mod tests {
     const CALLER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
     fn closing(slots: &ConnectionSlots) -> Vec<u64> {
-        slots.lock().closing.keys().copied().collect()
+        slots.lock().closing.iter().copied().collect()
     }
 
     #[tokio::test]
@@ -649,8 +663,7 @@ mod tests {
         let [busy, other] = [slots.take(CALLER).await, slots.take([127, 0, 0, 2].into()).await];
         let [busy, other] = [&busy, &other].map(ConnectionSlot::memory);
         let held = busy.hold(slots.limit() - slots.headroom());
-        let wait =
-            async |memory: &ConnectionMemory| memory.wait_for_request(slots.headroom() / 2).await.is_ok();
+        let wait = async |memory: &ConnectionMemory| memory.wait_for_request(slots.headroom()).await.is_ok();
         let answer = async {
             tokio::time::sleep(REQUEST_TIMEOUT / 2).await;
             drop(held);

@@ -30,6 +30,7 @@ use super::connection_slots::{ConnectionMemory, HeldMemory};
 use super::result_queue::{Room, Transfer};
 use super::throttle::Throttle;
 use crate::api::frames::PREFIX;
+use crate::api::is_for_peers;
 
 /// The size limit for a message of an unauthenticated caller, in bytes after decompression. Equals the size of the
 /// largest HTTP/2 frame.
@@ -123,6 +124,7 @@ pub(crate) fn count_request(
     if request.body().is_end_stream() {
         return (request, held);
     }
+    let is_link = is_for_peers(request.uri().path());
     let (parts, body) = request.into_parts();
     let messages = ArrivingMessages::new(is_grpc, max_bytes);
     let state = (body, messages, Arc::clone(&held), memory.clone(), Some(authenticated));
@@ -143,14 +145,20 @@ pub(crate) fn count_request(
             task.spawn(authenticated);
             task.join_next().await.transpose()?.transpose()?;
         }
-        if messages.largest > waiting {
-            memory.wait_for_request(messages.largest - waiting).await?;
-            count(messages.largest);
+        let missing = messages.largest - waiting;
+        if missing > 0 {
+            // A refusal would also end what a link or an earlier message of the stream has begun.
+            if is_link || counted >= PREFIX {
+                memory.wait_for_message(missing).await;
+            } else {
+                memory.wait_for_request(missing).await?;
+            }
         }
         // Otherwise, all compressed messages that have already arrived would still be inflated.
         if memory.is_evicted() {
             return Err(Status::unavailable("the connection is being closed to make room").into());
         }
+        count(messages.largest);
         Ok(Some((frame, (body, messages, held, memory, authenticated))))
     });
     (Request::from_parts(parts, Body::new(StreamBody::new(frames.fuse()))), held)

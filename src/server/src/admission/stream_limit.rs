@@ -58,8 +58,9 @@ pub(crate) struct Share {
 }
 
 impl StreamLimit {
-    pub(super) fn new(limit: Limit, units: usize) -> Self {
-        let holdings = Holdings { free: units, capacity: units, limit: Some(limit), ..Holdings::default() };
+    /// Without a `limit`, nothing is logged when the units run out.
+    pub(super) fn new(limit: impl Into<Option<Limit>>, units: usize) -> Self {
+        let holdings = Holdings { free: units, capacity: units, limit: limit.into(), ..Holdings::default() };
         Self(Arc::new(Mutex::new(holdings)))
     }
 
