@@ -256,11 +256,15 @@ impl ConnectionSlots {
 }
 
 impl OpenConnections {
-    /// Tells one more connection to close. Returns whether there was one.
+    /// Chooses the next connection to close, and returns its number.
     ///
     /// First chooses the client address whose connections have the greatest total `weight`. Among these connections,
     /// chooses the one with the lowest `key`. A connection with a weight of zero is never chosen.
-    fn evict<K: Ord>(&mut self, weight: impl Fn(&SlotState) -> usize, key: impl Fn(&SlotState) -> K) -> bool {
+    fn victim<K: Ord>(
+        &self,
+        weight: impl Fn(&SlotState) -> usize,
+        key: impl Fn(&SlotState) -> K,
+    ) -> Option<u64> {
         let clients =
             self.slots.iter().filter(|(number, slot)| weight(slot) > 0 && !self.closing.contains(*number));
         let mut weights = BTreeMap::<&Principal, usize>::new();
@@ -268,28 +272,34 @@ impl OpenConnections {
             *weights.entry(&slot.flow.principal).or_default() += weight(slot);
         }
         let rank = |slot: &SlotState| (Reverse(weights.get(&slot.flow.principal).copied()), key(slot));
-        let Some((number, slot)) = clients.min_by_key(|(_, slot)| rank(slot)) else { return false };
-        slot.evict();
-        self.closing.insert(*number);
-        true
+        clients.min_by_key(|(_, slot)| rank(slot)).map(|(number, _)| *number)
     }
 
-    /// Closes a connection, unless those that are closing will free `missing_bytes`.
+    /// Tells a connection to close, because `limit` has reached its `capacity`.
+    fn evict(&mut self, number: u64, limit: Limit, capacity: usize) {
+        self.slots[&number].evict();
+        self.closing.insert(number);
+        log_reached(limit, capacity as u64);
+    }
+
+    /// The connection to close for memory. `None` if those that are closing will free `missing_bytes`.
     ///
     /// Waiting for each connection to close would not do, because the others meanwhile take more than it frees.
-    fn evict_largest(&mut self, missing_bytes: usize, limit: usize) {
+    fn victim_for_memory(&self, missing_bytes: usize) -> Option<u64> {
         let held = |slot: &SlotState| slot.held.load(Ordering::Relaxed);
         let closing_bytes: usize = self.closing.iter().map(|number| held(&self.slots[number])).sum();
-        if closing_bytes < missing_bytes && self.evict(held, |slot| Reverse(held(slot))) {
-            log_reached(Limit::CallMemory, limit as u64);
+        if closing_bytes >= missing_bytes {
+            return None;
         }
+        self.victim(held, |slot| Reverse(held(slot)))
     }
 
     fn evict_longest_idle(&mut self, capacity: usize) {
+        let weight = |slot: &SlotState| usize::from(!slot.is_kept.load(Ordering::Acquire));
         if self.closing.is_empty()
-            && self.evict(|slot| (!slot.is_kept.load(Ordering::Acquire)).into(), SlotState::last_active)
+            && let Some(number) = self.victim(weight, SlotState::last_active)
         {
-            log_reached(Limit::Connections, capacity as u64);
+            self.evict(number, Limit::Connections, capacity);
         }
     }
 }
@@ -426,7 +436,7 @@ impl ConnectionMemory {
     /// Waits until `bytes` of memory are available for a large read result, and reserves them.
     ///
     /// Returns the permit from the result queue, and a guard that counts the memory. If the memory is still in use
-    /// after [`MEMORY_TIMEOUT`], the address that holds the most memory loses a connection.
+    /// after [`MEMORY_TIMEOUT`], the call [makes room](Self::make_room).
     pub(crate) async fn reserve(&self, bytes: usize) -> (Room, HeldMemory) {
         let room = self.take_turn(bytes).await;
         self.wait_for_memory(bytes, MEMORY_TIMEOUT).await;
@@ -434,7 +444,7 @@ impl ConnectionMemory {
     }
 
     /// Waits until `bytes` of memory are available for a large message. If the memory is still in use after
-    /// [`REQUEST_TIMEOUT`], the address that holds the most memory loses a connection. Members and the operator do not wait.
+    /// [`REQUEST_TIMEOUT`], the call [makes room](Self::make_room). Members and the operator do not wait.
     pub(crate) async fn wait_for_message(&self, bytes: usize) {
         if self.must_wait_for(bytes) {
             self.wait_for_memory(bytes, REQUEST_TIMEOUT).await;
@@ -475,7 +485,7 @@ impl ConnectionMemory {
         let mut next_eviction = Instant::now() + patience;
         while !slots.has_room_for(bytes) && !self.is_evicted() {
             if Instant::now() >= next_eviction {
-                slots.lock().evict_largest(1, slots.limit());
+                self.make_room();
                 // The calls of that connection need time to free their memory.
                 next_eviction = Instant::now() + POLL;
             }
@@ -483,6 +493,20 @@ impl ConnectionMemory {
         }
         // What was freed may suffice for another call.
         slots.0.memory_freed.notify_one();
+    }
+
+    /// Closes the largest connection of the address that holds the most.
+    ///
+    /// If that is the caller's own address, the connection must have been silent for [`MEMORY_TIMEOUT`]. Otherwise, an
+    /// overloaded client would lose its half-done calls to its new ones.
+    fn make_room(&self) {
+        let mut open = self.slots.lock();
+        let Some(number) = open.victim_for_memory(1) else { return };
+        let victim = &open.slots[&number];
+        let silence = Duration::from_millis(self.slots.now().saturating_sub(victim.last_active()));
+        if victim.flow.principal != self.state.flow.principal || silence >= MEMORY_TIMEOUT {
+            open.evict(number, Limit::CallMemory, self.slots.limit());
+        }
     }
 
     /// Whether the connection has been told to close.
@@ -528,7 +552,10 @@ impl HeldMemory {
         state.held.fetch_add(change, Ordering::Relaxed);
         let all = slots.0.held.fetch_add(change, Ordering::Relaxed).wrapping_add(change);
         if bytes > self.bytes && all > slots.limit() {
-            slots.lock().evict_largest(all - slots.limit(), slots.limit());
+            let mut open = slots.lock();
+            if let Some(number) = open.victim_for_memory(all - slots.limit()) {
+                open.evict(number, Limit::CallMemory, slots.limit());
+            }
         } else if bytes < self.bytes {
             slots.0.memory_freed.notify_one();
         }
@@ -672,6 +699,25 @@ mod tests {
             tokio::join!(futures_util::future::join_all([&busy, &busy, &busy, &other].map(&wait)), answer);
         assert_eq!(admitted, [true, false, false, true]);
         assert!(!busy.is_evicted());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_waiting_request_closes_a_connection_of_its_own_address_only_after_a_long_silence() {
+        let slots = ConnectionSlots::new(2);
+        let [holder, waiter] = [slots.take(CALLER).await, slots.take(CALLER).await];
+        let held = holder.memory().hold(slots.limit() - 1);
+        let silence = async {
+            tokio::time::sleep(MEMORY_TIMEOUT / 2).await;
+            holder.record_activity();
+            let began = Instant::now();
+            holder.evicted().await;
+            drop(held);
+            began.elapsed()
+        };
+        let memory = waiter.memory();
+        let (admitted, silence) = tokio::join!(memory.wait_for_request(1 << 20), silence);
+        assert!(admitted.is_ok());
+        assert!(silence >= MEMORY_TIMEOUT);
     }
 
     #[tokio::test]

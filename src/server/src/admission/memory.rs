@@ -137,7 +137,7 @@ pub(crate) fn count_request(
         }
         let count = |bytes| held.lock().expect("no panic while the lock is held").set(fixed + bytes);
         // While the frame waits, it and the inflater take memory, but the message does not.
-        let waiting = messages.largest.min(counted + MAX_UNAUTHENTICATED_BYTES + INFLATER_BYTES);
+        let waiting = messages.largest.min(counted + MAX_UNAUTHENTICATED_BYTES + messages.inflater_bytes());
         count(waiting);
         if let Some(authenticated) = authenticated.take_if(|_| messages.longest > MAX_UNAUTHENTICATED_BYTES) {
             // In a task, because a stream that is blocked on sending would keep its permit of the login throttle forever.
@@ -418,6 +418,11 @@ impl ArrivingMessages {
         }
     }
 
+    /// The memory that measuring the current message takes.
+    fn inflater_bytes(&self) -> usize {
+        if self.inflater.is_some() { INFLATER_BYTES } else { 0 }
+    }
+
     fn advance(&mut self, mut data: &[u8]) {
         while let Some((first, rest)) = data.split_first() {
             if self.arrived < PREFIX {
@@ -440,7 +445,7 @@ impl ArrivingMessages {
             }
             let is_allocated = self.arrived >= PREFIX && self.length <= self.max_bytes;
             let bytes = if is_allocated { PREFIX + self.length } else { self.arrived };
-            self.largest = self.largest.max(bytes + self.inflater.as_ref().map_or(0, |_| INFLATER_BYTES));
+            self.largest = self.largest.max(bytes + self.inflater_bytes());
             self.longest = self.longest.max(bytes);
             if self.arrived == PREFIX + self.length {
                 let inflated = self.inflater.as_mut().map_or(0, |inflater| {
