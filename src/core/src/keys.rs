@@ -12,12 +12,10 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-#[cfg(not(target_family = "wasm"))]
-use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair as _};
 use bytes::{BufMut, BytesMut};
 use ed25519_dalek::VerifyingKey;
-use zeroize::Zeroizing;
 
+use crate::ed25519::{self, SigningKey};
 use crate::{Decode, DecodeError, Encode, NodeId, Reader, TrustedCheckpoint};
 
 /// A signature scheme.
@@ -37,43 +35,6 @@ pub struct SecretKey(Secret);
 enum Secret {
     Ed25519(Arc<SigningKey>),
     Tag([u8; 32]),
-}
-
-struct SigningKey {
-    seed: Zeroizing<[u8; 32]>,
-    #[cfg(not(target_family = "wasm"))]
-    pair: Ed25519KeyPair,
-    #[cfg(target_family = "wasm")]
-    pair: ed25519_dalek::SigningKey,
-    public: VerifyingKey,
-}
-
-#[cfg(not(target_family = "wasm"))]
-impl SigningKey {
-    fn new(seed: [u8; 32]) -> Self {
-        let pair = Ed25519KeyPair::from_seed_unchecked(&seed).expect("any 32 bytes are a seed");
-        let public =
-            pair.public_key().as_ref().try_into().expect("the key of a seed is a point of the curve");
-        Self { seed: seed.into(), pair, public }
-    }
-
-    fn sign(&self, bytes: &[u8]) -> [u8; 64] {
-        self.pair.sign(bytes).as_ref().try_into().expect("a signature has 64 bytes")
-    }
-}
-
-/// Signing on WebAssembly, for which AWS-LC does not build. This implementation is slower, and makes the same
-/// signatures.
-#[cfg(target_family = "wasm")]
-impl SigningKey {
-    fn new(seed: [u8; 32]) -> Self {
-        let pair = ed25519_dalek::SigningKey::from_bytes(&seed);
-        Self { seed: seed.into(), public: pair.verifying_key(), pair }
-    }
-
-    fn sign(&self, bytes: &[u8]) -> [u8; 64] {
-        ed25519_dalek::Signer::sign(&self.pair, bytes).to_bytes()
-    }
 }
 
 /// A public key, for checking signatures.
@@ -137,10 +98,7 @@ impl PublicKey {
     /// Whether `signature` is this key's signature of `bytes`.
     pub fn verify(&self, bytes: &[u8], signature: &Signature) -> bool {
         match &self.0 {
-            Public::Ed25519(key) => {
-                let signature = ed25519_dalek::Signature::from_bytes(&signature.0);
-                key.verify_strict(bytes, &signature).is_ok()
-            }
+            Public::Ed25519(key) => ed25519::verify(key, bytes, &signature.0),
             Public::Tag(key) => tag(key, bytes) == signature.0,
         }
     }
@@ -378,22 +336,6 @@ mod tests {
             let mut changed = signature;
             changed.0[9] ^= 1;
             assert!(!key.public().verify(b"promise", &changed));
-        }
-    }
-
-    /// The project's Ed25519 keys and signatures must match those of `ed25519_dalek`.
-    ///
-    /// This matters because a replica that signs a statement again after an upgrade must produce the same bytes.
-    #[test]
-    fn both_libraries_make_the_same_keys_and_signatures() {
-        use ed25519_dalek::Signer as _;
-        for byte in 0..20 {
-            let seed = [byte; 32];
-            let text = vec![byte; 50 * usize::from(byte)];
-            let key = SecretKey::from_seed(Scheme::Ed25519, seed);
-            let other = ed25519_dalek::SigningKey::from(seed);
-            assert_eq!((key.seed(), key.public().to_bytes()), (seed, other.verifying_key().to_bytes()));
-            assert_eq!(key.sign(&text).0, other.sign(&text).to_bytes());
         }
     }
 

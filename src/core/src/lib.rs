@@ -148,6 +148,7 @@ mod backoff;
 mod byzantine;
 mod codec;
 mod commit_history;
+mod ed25519;
 mod keys;
 pub mod machine;
 mod membership;
