@@ -482,10 +482,11 @@ impl ConnectionMemory {
     /// connection is among them.
     async fn wait_for_memory(&self, bytes: usize, patience: Duration) {
         let slots = &self.slots;
-        let mut next_eviction = Instant::now() + patience;
+        let began = Instant::now();
+        let mut next_eviction = began + patience;
         while !slots.has_room_for(bytes) && !self.is_evicted() {
             if Instant::now() >= next_eviction {
-                self.make_room();
+                self.make_room(began);
                 // The calls of that connection need time to free their memory.
                 next_eviction = Instant::now() + POLL;
             }
@@ -495,16 +496,17 @@ impl ConnectionMemory {
         slots.0.memory_freed.notify_one();
     }
 
-    /// Closes the largest connection of the address that holds the most.
+    /// Closes the largest connection of the address that holds the most, for a call that began to wait at `began`.
     ///
-    /// If that is the caller's own address, the connection must have been silent for [`MEMORY_TIMEOUT`]. Otherwise, an
-    /// overloaded client would lose its half-done calls to its new ones.
-    fn make_room(&self) {
+    /// If that is the caller's own address, the wait or the connection's silence must have lasted [`MEMORY_TIMEOUT`].
+    /// Otherwise, an overloaded client would lose its half-done calls to its new ones.
+    fn make_room(&self, began: Instant) {
         let mut open = self.slots.lock();
         let Some(number) = open.victim_for_memory(1) else { return };
         let victim = &open.slots[&number];
         let silence = Duration::from_millis(self.slots.now().saturating_sub(victim.last_active()));
-        if victim.flow.principal != self.state.flow.principal || silence >= MEMORY_TIMEOUT {
+        let is_own = victim.flow.principal == self.state.flow.principal;
+        if !is_own || began.elapsed().max(silence) >= MEMORY_TIMEOUT {
             open.evict(number, Limit::CallMemory, self.slots.limit());
         }
     }
@@ -702,22 +704,26 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_waiting_request_closes_a_connection_of_its_own_address_only_after_a_long_silence() {
-        let slots = ConnectionSlots::new(2);
-        let [holder, waiter] = [slots.take(CALLER).await, slots.take(CALLER).await];
-        let held = holder.memory().hold(slots.limit() - 1);
-        let silence = async {
-            tokio::time::sleep(MEMORY_TIMEOUT / 2).await;
-            holder.record_activity();
+    async fn a_request_closes_a_connection_of_its_own_address_only_after_a_long_wait_or_silence() {
+        for (earlier_silence, expected_wait) in
+            [(Duration::ZERO, MEMORY_TIMEOUT), (MEMORY_TIMEOUT, REQUEST_TIMEOUT)]
+        {
+            let slots = ConnectionSlots::new(2);
+            let [holder, waiter] = [slots.take(CALLER).await, slots.take(CALLER).await];
+            let held = holder.memory().hold(slots.limit() - 1);
+            tokio::time::sleep(earlier_silence).await;
             let began = Instant::now();
-            holder.evicted().await;
-            drop(held);
-            began.elapsed()
-        };
-        let memory = waiter.memory();
-        let (admitted, silence) = tokio::join!(memory.wait_for_request(1 << 20), silence);
-        assert!(admitted.is_ok());
-        assert!(silence >= MEMORY_TIMEOUT);
+            let closing = async {
+                while timeout(MEMORY_TIMEOUT / 3, holder.evicted()).await.is_err() {
+                    holder.record_activity();
+                }
+                drop(held);
+            };
+            let memory = waiter.memory();
+            let (admitted, ()) = tokio::join!(memory.wait_for_request(1 << 20), closing);
+            assert!(admitted.is_ok());
+            assert_eq!(began.elapsed().as_secs(), expected_wait.as_secs());
+        }
     }
 
     #[tokio::test]

@@ -132,6 +132,8 @@ pub(crate) fn count_request(
         let (mut body, mut messages, held, memory, mut authenticated) = state;
         let Some(frame) = body.frame().await.transpose()? else { return Ok::<_, axum::BoxError>(None) };
         let counted = messages.largest;
+        // A refusal would also end what a link or an earlier message of the stream has begun.
+        let may_refuse = !is_link && !messages.is_past_first;
         if let Some(data) = frame.data_ref() {
             messages.advance(data);
         }
@@ -139,19 +141,19 @@ pub(crate) fn count_request(
         // While the frame waits, it and the inflater take memory, but the message does not.
         let waiting = messages.largest.min(counted + MAX_UNAUTHENTICATED_BYTES + messages.inflater_bytes());
         count(waiting);
-        if let Some(authenticated) = authenticated.take_if(|_| messages.longest > MAX_UNAUTHENTICATED_BYTES) {
+        let is_large = messages.longest > MAX_UNAUTHENTICATED_BYTES;
+        if let Some(authenticated) = authenticated.take_if(|_| is_large) {
             // In a task, because a stream that is blocked on sending would keep its permit of the login throttle forever.
             let mut task = JoinSet::new();
             task.spawn(authenticated);
             task.join_next().await.transpose()?.transpose()?;
         }
         let missing = messages.largest - waiting;
-        if missing > 0 {
-            // A refusal would also end what a link or an earlier message of the stream has begun.
-            if is_link || counted >= PREFIX {
-                memory.wait_for_message(missing).await;
-            } else {
+        if is_large && missing > 0 {
+            if may_refuse {
                 memory.wait_for_request(missing).await?;
+            } else {
+                memory.wait_for_message(missing).await;
             }
         }
         // Otherwise, all compressed messages that have already arrived would still be inflated.
@@ -385,6 +387,8 @@ struct ArrivingMessages {
     largest: usize,
     /// The length in bytes of the longest message so far, as announced or as decompressed.
     longest: usize,
+    /// Whether the first message has arrived completely.
+    is_past_first: bool,
     /// The size above which the gRPC library refuses a message, in bytes.
     max_bytes: usize,
 }
@@ -453,8 +457,8 @@ impl ArrivingMessages {
                     inflater.get_ref().bytes
                 });
                 let largest = self.largest.max(self.arrived + inflated.min(self.max_bytes));
-                *self =
-                    Self { largest, longest: self.longest.max(inflated), ..Self::new(true, self.max_bytes) };
+                let longest = self.longest.max(inflated);
+                *self = Self { largest, longest, is_past_first: true, ..Self::new(true, self.max_bytes) };
             }
         }
     }
@@ -462,6 +466,8 @@ impl ArrivingMessages {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use futures_util::FutureExt as _;
 
     use super::*;
@@ -507,15 +513,49 @@ mod tests {
         assert!(frame.await.unwrap().is_ok());
     }
 
+    /// Whether the frames of a call pass, wait or are refused, while the memory and the room for waiting are full.
+    async fn outcome_without_memory(path: &str, frames: Vec<Vec<u8>>) -> &'static str {
+        let slots = ConnectionSlots::new(1);
+        let memory = slots.take([10, 0, 0, 1].into()).await.memory();
+        let frames = stream::iter(frames).map(|data| Ok::<_, Status>(Frame::data(Bytes::from(data))));
+        let request = Request::builder().uri(path).body(Body::new(StreamBody::new(frames))).unwrap();
+        let (request, _held) = count_request(request, true, 1 << 20, &memory, async { Ok(()) });
+        let _hoard = memory.hold(slots.limit() / 8 * 7);
+        let mut waiting = [(); 2].map(|()| Box::pin(memory.wait_for_request(slots.limit())));
+        assert!(waiting.iter_mut().all(|request| request.now_or_never().is_none()));
+        match tokio::time::timeout(Duration::from_millis(100), request.into_body().collect()).await {
+            Ok(Ok(_)) => "passes",
+            Ok(Err(_)) => "is refused",
+            Err(_) => "waits",
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn without_memory_only_a_large_message_that_begins_a_call_is_refused() {
+        const PUT: &str = "/etcdserverpb.KV/Put";
+        const LINK: &str = "/consensusctl.link.v1.LinkService/Hello";
+        let plain = |bytes| [&crate::api::frames::prefix(bytes)[..], &vec![0; bytes]].concat();
+        for message in [plain, compressed] {
+            let large = message(100_000);
+            let (start, rest) = large.split_at(10);
+            assert_eq!(outcome_without_memory(PUT, vec![message(100)]).await, "passes");
+            assert_eq!(outcome_without_memory(PUT, vec![large.clone()]).await, "is refused");
+            assert_eq!(outcome_without_memory(PUT, vec![start.to_vec(), rest.to_vec()]).await, "is refused");
+            assert_eq!(outcome_without_memory(PUT, vec![message(100), large.clone()]).await, "waits");
+            assert_eq!(outcome_without_memory(LINK, vec![large]).await, "waits");
+        }
+    }
+
+    fn compressed(bytes: usize) -> Vec<u8> {
+        let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+        encoder.write_all(&vec![0; bytes]).unwrap();
+        // What follows the trailer looks like the size of a small message.
+        let message = [encoder.finish().unwrap(), vec![1, 0, 0, 0]].concat();
+        [&[1][..], &(message.len() as u32).to_be_bytes(), &message].concat()
+    }
+
     #[test]
     fn the_largest_message_counts_with_what_it_inflates_to() {
-        let compressed = |bytes: usize| {
-            let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
-            encoder.write_all(&vec![0; bytes]).unwrap();
-            // What follows the trailer looks like the size of a small message.
-            let message = [encoder.finish().unwrap(), vec![1, 0, 0, 0]].concat();
-            [&[1][..], &(message.len() as u32).to_be_bytes(), &message].concat()
-        };
         let largest = |is_grpc, body: &[u8], piece| {
             let mut messages = ArrivingMessages::new(is_grpc, 2 << 20);
             body.chunks(piece).for_each(|piece| messages.advance(piece));
