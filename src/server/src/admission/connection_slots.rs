@@ -8,8 +8,8 @@
 //! lose connections that they open and do not use, while members, which have proved who they are, keep a few. An
 //! idle connection is closed for no other reason.
 //!
-//! Connections also share a limit on the memory for their calls. When little is left, connections that hold much are
-//! read slowly, and large requests and results [wait for room](ConnectionMemory::reserve). When the limit is exceeded, the
+//! Connections also share a limit on the memory for their calls. When little is left, connections that hold much
+//! begin calls slowly, and large requests and results [wait for room](ConnectionMemory::reserve). When the limit is exceeded, the
 //! address that holds the most memory loses its largest connection. Members have
 //! [accounts of their own](super::members) instead.
 
@@ -75,7 +75,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// The memory in bytes that a connection may hold without ever being throttled.
 ///
-/// Above this amount, a connection is read slowly if it also holds more than an equal share, and less than a quarter of
+/// Above this amount, a connection begins calls slowly if it also holds more than an equal share, and less than a quarter of
 /// the memory for calls is free.
 const MUCH_BYTES: usize = 1 << 20;
 
@@ -84,6 +84,9 @@ const MEMORY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a large request waits for such memory.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// After how long such a request is refused: before it would close a busy connection of its own address.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(MEMORY_TIMEOUT.as_secs() / 2);
 
 /// Limits the number of open connections, and their memory, across all ports of a process. Each connection occupies one
 /// slot.
@@ -455,6 +458,7 @@ impl ConnectionMemory {
     ///
     /// The data of a waiting request keeps arriving, and would displace the requests that are being served. So the waiting
     /// requests share the [headroom](ConnectionSlots::headroom), and those that exceed it are refused.
+    /// So are those that have waited for [`REFUSAL_TIMEOUT`].
     pub(crate) async fn wait_for_request(&self, bytes: usize) -> Result<(), Status> {
         if !self.must_wait_for(bytes) {
             return Ok(());
@@ -470,7 +474,7 @@ impl ConnectionMemory {
         let _share = waiting.take(&request, bytes.min(slots.headroom() / 2)).ok_or_else(refusal)?;
         tokio::select! {
             () = self.wait_for_memory(bytes, REQUEST_TIMEOUT) => Ok(()),
-            _ = request.evicted() => Err(refusal()),
+            _ = timeout(REFUSAL_TIMEOUT, request.evicted()) => Err(refusal()),
         }
     }
 
@@ -704,7 +708,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_request_closes_a_connection_of_its_own_address_only_after_a_long_wait_or_silence() {
+    async fn a_message_closes_a_connection_of_its_own_address_only_after_a_long_wait_or_silence() {
         for (earlier_silence, expected_wait) in
             [(Duration::ZERO, MEMORY_TIMEOUT), (MEMORY_TIMEOUT, REQUEST_TIMEOUT)]
         {
@@ -720,10 +724,19 @@ mod tests {
                 drop(held);
             };
             let memory = waiter.memory();
-            let (admitted, ()) = tokio::join!(memory.wait_for_request(1 << 20), closing);
-            assert!(admitted.is_ok());
+            tokio::join!(memory.wait_for_message(1 << 20), closing);
             assert_eq!(began.elapsed().as_secs(), expected_wait.as_secs());
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_is_refused_before_it_would_close_its_own_busy_connection() {
+        let slots = ConnectionSlots::new(1);
+        let slot = slots.take(CALLER).await;
+        let memory = slot.memory();
+        let _held = memory.hold(slots.limit() - 1);
+        assert!(memory.wait_for_request(1 << 20).await.is_err());
+        assert!(!memory.is_evicted());
     }
 
     #[tokio::test]

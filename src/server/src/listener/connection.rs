@@ -17,8 +17,8 @@ use super::h2_authority::AuthorityRewriter;
 use crate::admission::connection_info::ConnectionInfo;
 use crate::admission::connection_slots::{ConnectionSlot, HeldMemory};
 
-/// The pause between socket reads that slows down a connection with high memory use while the server is short of
-/// memory.
+/// The pause after new calls of a connection with high memory use, while the server is short of memory. The data of calls
+/// in progress earns no pause, because it lets them end and free their memory.
 const MEMORY_PAUSE: Duration = Duration::from_millis(10);
 
 /// How many bytes the HTTP/1 library buffers at most, for example of headers that never end.
@@ -115,10 +115,11 @@ impl Connection {
             }
             return;
         }
+        let has_new_calls = frames.calls > 0;
         if self.slot.throttle().on_read(frames, bytes) {
             let throttle = Arc::clone(self.slot.throttle());
             self.delay = Some(Box::pin(async move { throttle.pay().await }));
-        } else if self.slot.holds_scarce_memory() {
+        } else if has_new_calls && self.slot.holds_scarce_memory() {
             self.delay = Some(Box::pin(tokio::time::sleep(MEMORY_PAUSE)));
         }
     }

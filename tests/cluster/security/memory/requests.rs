@@ -28,6 +28,7 @@ async fn put_until_admitted(mut client: KvClient<Channel>, put: PutRequest) -> i
 
 /// Sends `puts` at once, spread over `connections`. Each must take effect once.
 async fn put_at_once(address: &str, puts: usize, connections: usize) {
+    println!("{puts} puts over {connections} connections to {address}");
     let clients = join_all((0..connections).map(|_| KvClient::connect(format!("http://{address}")))).await;
     let put = PutRequest { key: "k".into(), value: vec![7; TOTAL_BYTES / puts].into(), ..Default::default() };
     let callers = clients.iter().flatten().cycle().take(puts);
