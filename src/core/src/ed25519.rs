@@ -96,7 +96,7 @@ mod tests {
         (VerifyingKey::from_bytes(&key).unwrap(), [point, scalar.to_bytes()].concat().try_into().unwrap())
     }
 
-    /// Libraries differ in these cases ("Taming the many EdDSAs", SSR'20). Replicas that disagreed could be split.
+    /// Libraries differ in these cases (Chalkias et al., SSR'20). Replicas that disagreed could be split.
     #[test]
     fn both_libraries_accept_the_same_signatures_with_points_of_small_order() {
         let mut accepted = 0;
