@@ -8,10 +8,10 @@
 //! lose connections that they open and do not use, while members, which have proved who they are, keep a few. An
 //! idle connection is closed for no other reason.
 //!
-//! Connections also share a limit on the memory for their calls. When little is left, connections that hold much
-//! begin calls slowly, and large requests and results [wait for room](ConnectionMemory::reserve). When the limit is exceeded, the
-//! address that holds the most memory loses its largest connection. Members have
-//! [accounts of their own](super::members) instead.
+//! Connections also share a limit on the memory for their calls. When only the headroom is left, new work is shed: a
+//! connection above its share [begins no call](ConnectionMemory::admit_call), and large requests and results
+//! [wait for room](ConnectionMemory::reserve). When the limit is exceeded anyway, the address that holds the most memory
+//! loses its largest connection. Members have [accounts of their own](super::members) instead.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -72,12 +72,6 @@ static SWING: (Mutex<bool>, Condvar) = (Mutex::new(false), Condvar::new());
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().expect("no panic while the lock is held")
 }
-
-/// The memory in bytes that a connection may hold without ever being throttled.
-///
-/// Above this amount, a connection begins calls slowly if it also holds more than an equal share, and less than a quarter of
-/// the memory for calls is free.
-const MUCH_BYTES: usize = 1 << 20;
 
 /// How long a large result waits for memory that other calls hold.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -344,15 +338,6 @@ impl ConnectionSlot {
         &self.throttle
     }
 
-    /// Whether this connection holds a large share of the memory for connections while over three quarters of that
-    /// memory is in use.
-    pub(crate) fn holds_scarce_memory(&self) -> bool {
-        let scarce = self.slots.limit() / 4 * 3;
-        self.slots.0.held.load(Ordering::Relaxed) > scarce
-            && self.state.held.load(Ordering::Relaxed)
-                > MUCH_BYTES.max(scarce / self.slots.lock().slots.len().max(1))
-    }
-
     pub(crate) fn memory(&self) -> ConnectionMemory {
         ConnectionMemory { state: Arc::clone(&self.state), slots: self.slots.clone() }
     }
@@ -404,6 +389,29 @@ impl ConnectionMemory {
     /// Returns `None` for a client's connection. Use this for memory that is limited separately for clients.
     pub(crate) fn hold_if_member(&self, bytes: usize) -> Option<HeldMemory> {
         self.state.account.get().map(|_| self.hold(bytes))
+    }
+
+    /// Refuses a new call if only the headroom is left, and this connection holds more than its share of the rest.
+    ///
+    /// The memory is shared equally between the addresses that hold some, and then between their connections.
+    pub(crate) fn admit_call(&self) -> Result<(), Status> {
+        let Self { state, slots } = self;
+        let held = state.held.load(Ordering::Relaxed);
+        if held == 0 || !self.must_wait_for(0) {
+            return Ok(());
+        }
+        let open = slots.lock();
+        let mut connections = BTreeMap::<&Principal, usize>::new();
+        for slot in open.slots.values().filter(|slot| slot.held.load(Ordering::Relaxed) > 0) {
+            *connections.entry(&slot.flow.principal).or_default() += 1;
+        }
+        let shares = connections.len() * connections.get(&state.flow.principal).unwrap_or(&0);
+        if held * shares > slots.limit() - slots.headroom() { Err(self.refusal()) } else { Ok(()) }
+    }
+
+    fn refusal(&self) -> Status {
+        log_reached(Limit::CallMemory, self.slots.limit() as u64);
+        too_many_requests()
     }
 
     /// Takes a call off the rate limit, if the connection belongs to a member.
@@ -466,15 +474,11 @@ impl ConnectionMemory {
         let Self { state, slots } = self;
         let waiting = slots.0.waiting_requests.get_or_init(|| StreamLimit::new(None, slots.headroom()));
         let request = StreamHolder::new(state.flow.clone());
-        let refusal = || {
-            log_reached(Limit::CallMemory, slots.limit() as u64);
-            too_many_requests()
-        };
         // A larger share could not be won from an address that fills the headroom.
-        let _share = waiting.take(&request, bytes.min(slots.headroom() / 2)).ok_or_else(refusal)?;
+        let _share = waiting.take(&request, bytes.min(slots.headroom() / 2)).ok_or_else(|| self.refusal())?;
         tokio::select! {
             () = self.wait_for_memory(bytes, REQUEST_TIMEOUT) => Ok(()),
-            _ = timeout(REFUSAL_TIMEOUT, request.evicted()) => Err(refusal()),
+            _ = timeout(REFUSAL_TIMEOUT, request.evicted()) => Err(self.refusal()),
         }
     }
 
@@ -655,7 +659,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_address_that_holds_the_most_memory_is_slowed_down_and_then_loses_a_connection() {
+    async fn the_address_that_holds_the_most_memory_loses_a_connection() {
         let slots = ConnectionSlots::new(4);
         let [one, two] = [slots.take(CALLER).await, slots.take(CALLER).await];
         let [third, other] =
@@ -666,8 +670,6 @@ mod tests {
         for (held, sixteenths) in held.iter_mut().zip([5, 0, 3, 5]) {
             held.set(slots.limit() / 16 * sixteenths);
         }
-        let slowed = [&one, &two, &other].map(ConnectionSlot::holds_scarce_memory);
-        assert_eq!(slowed, [false, false, true], "only the last has more than an equal share");
         assert!(closing(&slots).is_empty(), "there is enough memory");
         held[1].set(slots.limit() / 16 * 3 + 1);
         assert_eq!(closing(&slots), [one.number], "although another address has a larger connection");
@@ -737,6 +739,23 @@ mod tests {
         let _held = memory.hold(slots.limit() - 1);
         assert!(memory.wait_for_request(1 << 20).await.is_err());
         assert!(!memory.is_evicted());
+    }
+
+    #[tokio::test]
+    async fn when_only_the_headroom_is_left_a_connection_above_its_share_begins_no_call() {
+        let slots = ConnectionSlots::new(4);
+        let hosts = [1, 1, 1, 2].map(|host| slots.take([127, 0, 0, host].into()));
+        let connections = futures_util::future::join_all(hosts).await;
+        let admitted = |sixty_fourths: [usize; 4]| {
+            let hold =
+                |(slot, parts): (&ConnectionSlot, usize)| slot.memory().hold(slots.limit() / 64 * parts);
+            let _held: Vec<_> = connections.iter().zip(sixty_fourths).map(hold).collect();
+            connections.iter().map(|slot| slot.memory().admit_call().is_ok()).collect::<Vec<_>>()
+        };
+        assert_eq!(admitted([55, 0, 0, 0]), [true; 4]);
+        assert_eq!(admitted([57, 0, 0, 0]), [false, true, true, true]);
+        assert_eq!(admitted([20, 10, 0, 27]), [false, true, true, true]);
+        assert_eq!(admitted([13, 13, 0, 31]), [true, true, true, false]);
     }
 
     #[tokio::test]

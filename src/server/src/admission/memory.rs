@@ -151,7 +151,8 @@ pub(crate) fn count_request(
         let missing = messages.largest - waiting;
         if is_large && missing > 0 {
             if may_refuse {
-                memory.wait_for_request(missing).await?;
+                // With all that the call takes, or thousands of requests just above the size would fit among the waiting.
+                memory.wait_for_request(fixed + messages.largest).await?;
             } else {
                 memory.wait_for_message(missing).await;
             }

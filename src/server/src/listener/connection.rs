@@ -4,7 +4,6 @@ use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use consensusctl_net::tls::ServerStream;
 use consensusctl_net::transport::{CoalescingWriter, Gate};
@@ -16,10 +15,6 @@ use super::calls::{TURN_BYTES, Turn};
 use super::h2_authority::AuthorityRewriter;
 use crate::admission::connection_info::ConnectionInfo;
 use crate::admission::connection_slots::{ConnectionSlot, HeldMemory};
-
-/// The pause after new calls of a connection with high memory use, while the server is short of memory. The data of calls
-/// in progress earns no pause, because it lets them end and free their memory.
-const MEMORY_PAUSE: Duration = Duration::from_millis(10);
 
 /// How many bytes the HTTP/1 library buffers at most, for example of headers that never end.
 const HTTP1_BUFFER: usize = 408 << 10;
@@ -115,12 +110,9 @@ impl Connection {
             }
             return;
         }
-        let has_new_calls = frames.calls > 0;
         if self.slot.throttle().on_read(frames, bytes) {
             let throttle = Arc::clone(self.slot.throttle());
             self.delay = Some(Box::pin(async move { throttle.pay().await }));
-        } else if has_new_calls && self.slot.holds_scarce_memory() {
-            self.delay = Some(Box::pin(tokio::time::sleep(MEMORY_PAUSE)));
         }
     }
 

@@ -44,7 +44,7 @@ fn large_requests_that_exceed_the_memory_together_lose_no_connection() {
         let gateway = Gateway::start(&lab, &["--call-memory-bytes", "33554432", "--timeout", "60s"]);
         let runtime = tokio::runtime::Runtime::new().unwrap();
         for address in [&lab.address(1), &gateway.address] {
-            for (puts, connections) in [(100, 1), (100, 100), (500, 250)] {
+            for (puts, connections) in [(100, 1), (100, 100), (500, 250), (2500, 100), (4000, 100)] {
                 runtime.block_on(put_at_once(address, puts, connections));
             }
         }
