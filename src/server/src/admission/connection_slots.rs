@@ -391,9 +391,10 @@ impl ConnectionMemory {
         self.state.account.get().map(|_| self.hold(bytes))
     }
 
-    /// Refuses a new call if only the headroom is left, and this connection holds more than its share of the rest.
+    /// Refuses a new call if only the headroom is left, unless this connection holds next to nothing.
     ///
-    /// The memory is shared equally between the addresses that hold some, and then between their connections.
+    /// Such connections share a quarter of the headroom: equally between the addresses that hold memory, and then between
+    /// their connections.
     pub(crate) fn admit_call(&self) -> Result<(), Status> {
         let Self { state, slots } = self;
         let held = state.held.load(Ordering::Relaxed);
@@ -406,7 +407,7 @@ impl ConnectionMemory {
             *connections.entry(&slot.flow.principal).or_default() += 1;
         }
         let shares = connections.len() * connections.get(&state.flow.principal).unwrap_or(&0);
-        if held * shares > slots.limit() - slots.headroom() { Err(self.refusal()) } else { Ok(()) }
+        if held * shares > slots.headroom() / 4 { Err(self.refusal()) } else { Ok(()) }
     }
 
     fn refusal(&self) -> Status {
@@ -465,17 +466,18 @@ impl ConnectionMemory {
     /// Like [`wait_for_message`](Self::wait_for_message), for the message that begins a call.
     ///
     /// The data of a waiting request keeps arriving, and would displace the requests that are being served. So the waiting
-    /// requests share the [headroom](ConnectionSlots::headroom), and those that exceed it are refused.
+    /// requests share half of the [headroom](ConnectionSlots::headroom), and those that exceed it are refused.
     /// So are those that have waited for [`REFUSAL_TIMEOUT`].
     pub(crate) async fn wait_for_request(&self, bytes: usize) -> Result<(), Status> {
         if !self.must_wait_for(bytes) {
             return Ok(());
         }
         let Self { state, slots } = self;
-        let waiting = slots.0.waiting_requests.get_or_init(|| StreamLimit::new(None, slots.headroom()));
+        let capacity = slots.headroom() / 2;
+        let waiting = slots.0.waiting_requests.get_or_init(|| StreamLimit::new(None, capacity));
         let request = StreamHolder::new(state.flow.clone());
-        // A larger share could not be won from an address that fills the headroom.
-        let _share = waiting.take(&request, bytes.min(slots.headroom() / 2)).ok_or_else(|| self.refusal())?;
+        // A larger share could not be won from an address that has taken all.
+        let _share = waiting.take(&request, bytes.min(capacity / 2)).ok_or_else(|| self.refusal())?;
         tokio::select! {
             () = self.wait_for_memory(bytes, REQUEST_TIMEOUT) => Ok(()),
             _ = timeout(REFUSAL_TIMEOUT, request.evicted()) => Err(self.refusal()),
@@ -746,16 +748,17 @@ mod tests {
         let slots = ConnectionSlots::new(4);
         let hosts = [1, 1, 1, 2].map(|host| slots.take([127, 0, 0, host].into()));
         let connections = futures_util::future::join_all(hosts).await;
-        let admitted = |sixty_fourths: [usize; 4]| {
+        // The headroom has 32 parts, of which the connections share 8.
+        let admitted = |parts: [usize; 4]| {
             let hold =
-                |(slot, parts): (&ConnectionSlot, usize)| slot.memory().hold(slots.limit() / 64 * parts);
-            let _held: Vec<_> = connections.iter().zip(sixty_fourths).map(hold).collect();
+                |(slot, parts): (&ConnectionSlot, usize)| slot.memory().hold(slots.limit() / 256 * parts);
+            let _held: Vec<_> = connections.iter().zip(parts).map(hold).collect();
             connections.iter().map(|slot| slot.memory().admit_call().is_ok()).collect::<Vec<_>>()
         };
-        assert_eq!(admitted([55, 0, 0, 0]), [true; 4]);
-        assert_eq!(admitted([57, 0, 0, 0]), [false, true, true, true]);
-        assert_eq!(admitted([20, 10, 0, 27]), [false, true, true, true]);
-        assert_eq!(admitted([13, 13, 0, 31]), [true, true, true, false]);
+        assert_eq!(admitted([223, 0, 0, 0]), [true; 4]);
+        assert_eq!(admitted([225, 0, 0, 0]), [false, true, true, true]);
+        assert_eq!(admitted([225, 3, 0, 3]), [false, false, true, true]);
+        assert_eq!(admitted([1, 1, 1, 225]), [true, true, true, false]);
     }
 
     #[tokio::test]
