@@ -391,13 +391,14 @@ impl ConnectionMemory {
         self.state.account.get().map(|_| self.hold(bytes))
     }
 
-    /// Refuses a new call if only the headroom is left, unless this connection holds next to nothing.
+    /// Refuses a new call if only the headroom is left, unless this connection holds next to nothing beyond the
+    /// `call_bytes` of that call. A call asks when its headers arrive, and again when a small message does.
     ///
     /// Such connections share a quarter of the headroom: equally between the addresses that hold memory, and then between
     /// their connections.
-    pub(crate) fn admit_call(&self) -> Result<(), Status> {
+    pub(crate) fn admit_call(&self, call_bytes: usize) -> Result<(), Status> {
         let Self { state, slots } = self;
-        let held = state.held.load(Ordering::Relaxed);
+        let held = state.held.load(Ordering::Relaxed).saturating_sub(call_bytes);
         if held == 0 || !self.must_wait_for(0) {
             return Ok(());
         }
@@ -753,7 +754,7 @@ mod tests {
             let hold =
                 |(slot, parts): (&ConnectionSlot, usize)| slot.memory().hold(slots.limit() / 256 * parts);
             let _held: Vec<_> = connections.iter().zip(parts).map(hold).collect();
-            connections.iter().map(|slot| slot.memory().admit_call().is_ok()).collect::<Vec<_>>()
+            connections.iter().map(|slot| slot.memory().admit_call(0).is_ok()).collect::<Vec<_>>()
         };
         assert_eq!(admitted([223, 0, 0, 0]), [true; 4]);
         assert_eq!(admitted([225, 0, 0, 0]), [false, true, true, true]);

@@ -149,13 +149,12 @@ pub(crate) fn count_request(
             task.join_next().await.transpose()?.transpose()?;
         }
         let missing = messages.largest - waiting;
-        if is_large && missing > 0 {
-            if may_refuse {
-                // With all that the call takes, or thousands of requests just above the size would fit among the waiting.
-                memory.wait_for_request(fixed + messages.largest).await?;
-            } else {
-                memory.wait_for_message(missing).await;
-            }
+        match (is_large, may_refuse) {
+            (false, true) => memory.admit_call(fixed + waiting)?,
+            // With all that the call takes, or thousands of requests just above the size would fit among the waiting.
+            (true, true) if missing > 0 => memory.wait_for_request(fixed + messages.largest).await?,
+            (true, false) if missing > 0 => memory.wait_for_message(missing).await,
+            _ => {}
         }
         // Otherwise, all compressed messages that have already arrived would still be inflated.
         if memory.is_evicted() {
@@ -516,12 +515,13 @@ mod tests {
 
     /// Whether the frames of a call pass, wait or are refused, while the memory and the room for waiting are full.
     async fn outcome_without_memory(path: &str, frames: Vec<Vec<u8>>) -> &'static str {
-        let slots = ConnectionSlots::new(1);
+        let slots = ConnectionSlots::new(2);
         let memory = slots.take([10, 0, 0, 1].into()).await.memory();
+        let hoarder = slots.take([10, 0, 0, 1].into()).await.memory();
         let frames = stream::iter(frames).map(|data| Ok::<_, Status>(Frame::data(Bytes::from(data))));
         let request = Request::builder().uri(path).body(Body::new(StreamBody::new(frames))).unwrap();
         let (request, _held) = count_request(request, true, 1 << 20, &memory, async { Ok(()) });
-        let _hoard = memory.hold(slots.limit() / 8 * 7);
+        let _hoard = hoarder.hold(slots.limit() / 8 * 7);
         let mut waiting = [(); 2].map(|()| Box::pin(memory.wait_for_request(slots.limit())));
         assert!(waiting.iter_mut().all(|request| request.now_or_never().is_none()));
         match tokio::time::timeout(Duration::from_millis(100), request.into_body().collect()).await {

@@ -121,7 +121,7 @@ impl ConnectionRouter {
             return Box::pin(std::future::ready(refusal));
         }
         if is_grpc(request.headers())
-            && let Err(refusal) = self.connection.memory.admit_call()
+            && let Err(refusal) = self.connection.memory.admit_call(0)
         {
             return Box::pin(std::future::ready(refusal.into_http()));
         }
@@ -169,6 +169,9 @@ impl ConnectionRouter {
                 return self.route(Request::from_parts(parts, body)).await;
             }
         };
+        if let Err(refusal) = connection.memory.admit_call(held.bytes()) {
+            return refusal.into_http();
+        }
         let service = &self.port.service;
         let counted =
             service.activity.calls.begin(parts.uri.path()).expect("the methods of etcd are counted");
