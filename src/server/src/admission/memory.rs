@@ -413,6 +413,13 @@ impl Write for ByteCounter {
     }
 }
 
+/// The memory that a message of `bytes` takes. A large one counts with the copy that goes into the log or to another server.
+fn with_copy(bytes: usize) -> usize {
+    // Up to a size that still lets the largest request into the least memory.
+    const MAX_COPY_BYTES: usize = 2 << 20;
+    if bytes > MAX_UNAUTHENTICATED_BYTES { bytes + bytes.min(MAX_COPY_BYTES) } else { bytes }
+}
+
 impl ArrivingMessages {
     fn new(is_grpc: bool, max_bytes: usize) -> Self {
         if is_grpc {
@@ -449,14 +456,14 @@ impl ArrivingMessages {
             }
             let is_allocated = self.arrived >= PREFIX && self.length <= self.max_bytes;
             let bytes = if is_allocated { PREFIX + self.length } else { self.arrived };
-            self.largest = self.largest.max(bytes + self.inflater_bytes());
+            self.largest = self.largest.max(with_copy(bytes) + self.inflater_bytes());
             self.longest = self.longest.max(bytes);
             if self.arrived == PREFIX + self.length {
                 let inflated = self.inflater.as_mut().map_or(0, |inflater| {
                     let _ = inflater.try_finish();
                     inflater.get_ref().bytes
                 });
-                let largest = self.largest.max(self.arrived + inflated.min(self.max_bytes));
+                let largest = self.largest.max(self.arrived + with_copy(inflated.min(self.max_bytes)));
                 let longest = self.longest.max(inflated);
                 *self = Self { largest, longest, is_past_first: true, ..Self::new(true, self.max_bytes) };
             }
@@ -568,7 +575,7 @@ mod tests {
             assert_eq!([4, 5, 8, 13].map(|bytes| largest(true, &plain[..bytes], piece)), [4, 8, 8, 8]);
             assert_eq!(largest(true, &[0, 1, 0, 0, 0, 9], piece), 6, "the library refuses this message");
             assert_eq!(largest(false, &plain, piece), PREFIX + 13);
-            for (size, counted) in [(10_000, INFLATER_BYTES), (1 << 20, 1 << 20), (3 << 20, 2 << 20)] {
+            for (size, counted) in [(10_000, INFLATER_BYTES), (1 << 20, 2 << 20), (3 << 20, 4 << 20)] {
                 let body = compressed(size);
                 assert_eq!(largest(true, &body, piece), body.len() + counted);
             }
