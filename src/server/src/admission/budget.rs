@@ -26,6 +26,10 @@ const AMPLE_CALL_MEMORY: u64 = 1 << 30;
 /// The memory that each connection is granted for its buffers, in bytes. These buffers are not counted one by one.
 const MEMORY_PER_CONNECTION: u64 = 128 << 10;
 
+/// The part of the budget that allows no connections, in bytes. Even a small node needs that much for its store, its
+/// protocol's buffers and its calls.
+const BASE_MEMORY: u64 = 80 << 20;
+
 /// The memory for calls that allows one stream of each kind, in bytes. A typical client has two streams, of watches and of
 /// keep-alives, which take 15 KiB each.
 const MEMORY_PER_STREAM: usize = 40 << 10;
@@ -63,7 +67,7 @@ pub(super) fn default_call_memory(budget: u64) -> usize {
 
 /// How many connections fit into a `budget`.
 pub(super) fn max_connections(budget: u64) -> u64 {
-    budget / MEMORY_PER_CONNECTION
+    budget.saturating_sub(BASE_MEMORY).max(budget / 4) / MEMORY_PER_CONNECTION
 }
 
 /// How many passwords or tokens a server may check at a time: at most two, because each password also takes a processor.

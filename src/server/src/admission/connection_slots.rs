@@ -658,7 +658,8 @@ mod tests {
     #[test]
     fn some_descriptors_are_left_for_logs_and_links() {
         assert_eq!([1, 128, 512, 1024].map(|limit| capacity_of(limit, 8 << 30)), [1, 64, 256, 768]);
-        assert_eq!(capacity_of(u64::MAX, 8 << 30), 65_536);
+        assert_eq!(capacity_of(u64::MAX, 8 << 30), 64_896);
+        assert_eq!([64, 128].map(|mib| capacity_of(u64::MAX, mib << 20)), [128, 384]);
     }
 
     #[tokio::test]

@@ -413,11 +413,11 @@ impl Write for ByteCounter {
     }
 }
 
-/// The memory that a message of `bytes` takes. A large one counts with the copy that goes into the log or to another server.
-fn with_copy(bytes: usize) -> usize {
+/// The memory that a message of `bytes` takes. It counts with the copy that goes into the log or to another server.
+pub(crate) fn with_copy(bytes: usize) -> usize {
     // Up to a size that still lets the largest request into the least memory.
     const MAX_COPY_BYTES: usize = 2 << 20;
-    if bytes > MAX_UNAUTHENTICATED_BYTES { bytes + bytes.min(MAX_COPY_BYTES) } else { bytes }
+    bytes + bytes.min(MAX_COPY_BYTES)
 }
 
 impl ArrivingMessages {
@@ -572,10 +572,12 @@ mod tests {
         // A message of three bytes, and an empty one.
         let plain = [0, 0, 0, 0, 3, 1, 2, 3, 0, 0, 0, 0, 0];
         for piece in [1, 100] {
-            assert_eq!([4, 5, 8, 13].map(|bytes| largest(true, &plain[..bytes], piece)), [4, 8, 8, 8]);
-            assert_eq!(largest(true, &[0, 1, 0, 0, 0, 9], piece), 6, "the library refuses this message");
-            assert_eq!(largest(false, &plain, piece), PREFIX + 13);
-            for (size, counted) in [(10_000, INFLATER_BYTES), (1 << 20, 2 << 20), (3 << 20, 4 << 20)] {
+            assert_eq!([4, 5, 8, 13].map(|bytes| largest(true, &plain[..bytes], piece)), [8, 16, 16, 16]);
+            assert_eq!(largest(true, &[0, 1, 0, 0, 0, 9], piece), 12, "the library refuses this message");
+            assert_eq!(largest(false, &plain, piece), 2 * (PREFIX + 13));
+            let small = compressed(10_000);
+            assert_eq!(largest(true, &small, piece), 2 * small.len() + INFLATER_BYTES);
+            for (size, counted) in [(1 << 20, 2 << 20), (3 << 20, 4 << 20)] {
                 let body = compressed(size);
                 assert_eq!(largest(true, &body, piece), body.len() + counted);
             }

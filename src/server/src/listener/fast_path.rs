@@ -16,7 +16,7 @@ use tonic::Status;
 
 use crate::admission::connection_info::ConnectionInfo;
 use crate::admission::connection_slots::HeldMemory;
-use crate::admission::memory::{MAX_UNAUTHENTICATED_BYTES, count_response};
+use crate::admission::memory::{MAX_UNAUTHENTICATED_BYTES, count_response, with_copy};
 use crate::admission::result_queue::Room;
 use crate::api::errors::stopped;
 use crate::api::frames::{PREFIX, failure, prefix, response_of, success};
@@ -43,7 +43,7 @@ pub(crate) async fn read_message<M: Message + Default>(
             Some(data)
                 if read.is_none() && data.len() <= MAX_UNAUTHENTICATED_BYTES && is_one_message(data) =>
             {
-                held.add(data.len());
+                held.add(with_copy(data.len()));
                 // A slice would keep the connection's whole buffer in memory.
                 read = Some(Bytes::copy_from_slice(data));
             }
