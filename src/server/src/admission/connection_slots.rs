@@ -543,6 +543,11 @@ impl HeldMemory {
         self.memory.slots.is_plentiful_with(0)
     }
 
+    /// Whether the call that holds this memory [may go on](ConnectionMemory::admit_call).
+    pub(crate) fn is_admitted(&self) -> bool {
+        self.memory.admit_call(self.bytes).is_ok()
+    }
+
     /// Adds `bytes` to the memory that is held.
     pub(crate) fn add(&mut self, bytes: usize) {
         self.set(self.bytes + bytes);

@@ -26,7 +26,7 @@ pub(crate) type RequestBody = tonic::body::Body;
 
 /// Decodes a request body that consists of a single frame with one small, uncompressed message.
 ///
-/// Any other body is returned unchanged in `Err`.
+/// Any other body is returned unchanged in `Err`, and so is one for which there is no memory.
 ///
 /// The message's size is charged to `held` while this function waits for the end of the body, because the client can
 /// delay that end and so tie up the memory.
@@ -41,7 +41,10 @@ pub(crate) async fn read_message<M: Message + Default>(
         match frame.as_ref().ok().and_then(Frame::data_ref) {
             Some(data) if data.is_empty() => {}
             Some(data)
-                if read.is_none() && data.len() <= MAX_UNAUTHENTICATED_BYTES && is_one_message(data) =>
+                if read.is_none()
+                    && data.len() <= MAX_UNAUTHENTICATED_BYTES
+                    && is_one_message(data)
+                    && held.is_admitted() =>
             {
                 held.add(with_copy(data.len()));
                 // A slice would keep the connection's whole buffer in memory.

@@ -169,9 +169,6 @@ impl ConnectionRouter {
                 return self.route(Request::from_parts(parts, body)).await;
             }
         };
-        if let Err(refusal) = connection.memory.admit_call(held.bytes()) {
-            return refusal.into_http();
-        }
         let service = &self.port.service;
         let counted =
             service.activity.calls.begin(parts.uri.path()).expect("the methods of etcd are counted");
