@@ -391,11 +391,10 @@ impl ConnectionMemory {
         self.state.account.get().map(|_| self.hold(bytes))
     }
 
-    /// Refuses a new call if only the headroom is left, unless this connection holds next to nothing beyond the
-    /// `call_bytes` of that call. A call asks when its headers arrive, and again when a small message does.
+    /// Refuses a new call if only the headroom is left, and the caller's address holds more than an equal share of the rest.
+    /// A call asks when its headers arrive, and again when a small message does. It then holds `call_bytes` already.
     ///
-    /// Such connections share a quarter of the headroom: equally between the addresses that hold memory, and then between
-    /// their connections.
+    /// Connections that hold next to nothing still begin calls. They share a quarter of the headroom.
     pub(crate) fn admit_call(&self, call_bytes: usize) -> Result<(), Status> {
         let Self { state, slots } = self;
         let held = state.held.load(Ordering::Relaxed).saturating_sub(call_bytes);
@@ -403,12 +402,22 @@ impl ConnectionMemory {
             return Ok(());
         }
         let open = slots.lock();
-        let mut connections = BTreeMap::<&Principal, usize>::new();
-        for slot in open.slots.values().filter(|slot| slot.held.load(Ordering::Relaxed) > 0) {
-            *connections.entry(&slot.flow.principal).or_default() += 1;
+        let mut addresses = BTreeSet::new();
+        let mut own_connections = 0;
+        let mut own_bytes = 0;
+        for slot in open.slots.values() {
+            let bytes = slot.held.load(Ordering::Relaxed);
+            if bytes > 0 {
+                addresses.insert(&slot.flow.principal);
+            }
+            if bytes > 0 && slot.flow.principal == state.flow.principal {
+                own_connections += 1;
+                own_bytes += bytes;
+            }
         }
-        let shares = connections.len() * connections.get(&state.flow.principal).unwrap_or(&0);
-        if held * shares > slots.headroom() / 4 { Err(self.refusal()) } else { Ok(()) }
+        let is_above_share = own_bytes * addresses.len() > slots.limit() - slots.headroom();
+        let is_light = held * own_connections * addresses.len() <= slots.headroom() / 4;
+        if is_above_share && !is_light { Err(self.refusal()) } else { Ok(()) }
     }
 
     fn refusal(&self) -> Status {
@@ -766,6 +775,11 @@ mod tests {
         assert_eq!(admitted([225, 0, 0, 0]), [false, true, true, true]);
         assert_eq!(admitted([225, 3, 0, 3]), [false, false, true, true]);
         assert_eq!(admitted([1, 1, 1, 225]), [true, true, true, false]);
+        assert_eq!(
+            admitted([30, 30, 0, 170]),
+            [true, true, true, false],
+            "the first address is below its share"
+        );
     }
 
     #[tokio::test]

@@ -109,7 +109,8 @@ pub(crate) fn hold_for_batch(commands: &[Bytes], memory: &ConnectionMemory) -> H
 /// from then on. Without gRPC, the whole body counts as one message, as it arrives.
 ///
 /// A message above [`MAX_UNAUTHENTICATED_BYTES`] is passed on only after `authenticated` has succeeded, and once there is
-/// memory for it. If `authenticated` fails, so does the request.
+/// memory for it. If `authenticated` fails, so does the request. A message counts [with its copy](with_copy), and the first
+/// one of any size is refused if the server [sheds calls](ConnectionMemory::admit_call).
 pub(crate) fn count_request(
     request: Request,
     is_grpc: bool,
