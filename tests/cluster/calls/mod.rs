@@ -3,6 +3,7 @@
 mod availability;
 mod bursts;
 mod cancellation;
+mod refusals;
 
 use base64::Engine as _;
 use consensusctl_client::proto::pb::DESCRIPTORS;

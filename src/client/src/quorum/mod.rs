@@ -287,7 +287,7 @@ impl QuorumClient {
     async fn order_scan(&self, command: Command, deadline: Instant) -> Result<Reply, Error> {
         let Ok(Ok(permit)) = timeout_at(deadline, Arc::clone(&self.ordered_scans).acquire_owned()).await
         else {
-            return Err(Error::too_many_requests());
+            return Err(no_result_in_time());
         };
         let answer = self.submit(&Payload::Client(self.login.credential(), command), deadline).await?;
         // The command stays in the log if its caller gives up. So a task keeps the permit.
@@ -311,9 +311,7 @@ impl QuorumClient {
         let Ok(response) = reply else { return Ok(None) };
         let halfway = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
         match self.members.read(&self.login, range, size, response.revision(), halfway).await {
-            None if Instant::now() >= deadline => {
-                Err(Error::Unreachable { message: "no replica has delivered the result in time".to_owned() })
-            }
+            None if Instant::now() >= deadline => Err(no_result_in_time()),
             reply => Ok(reply),
         }
     }
@@ -361,6 +359,11 @@ impl QuorumClient {
             }
         }
     }
+}
+
+/// The error of a range read whose time is up. The replicas may be busy, or gone.
+fn no_result_in_time() -> Error {
+    Error::Unreachable { message: "no replica has delivered the result in time".to_owned() }
 }
 
 fn stopped_during_call() -> Error {

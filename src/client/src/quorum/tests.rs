@@ -371,6 +371,16 @@ async fn a_scan_in_the_log_keeps_its_permit_until_it_is_answered_even_if_its_cal
     drop(tokio::time::timeout(LONG / 2, all_permits).await.expect("the answer frees the permit"));
 }
 
+#[tokio::test]
+async fn a_scan_behind_unanswered_ones_times_out_and_does_not_blame_its_caller() {
+    let harness = harness(LONG);
+    let _unanswered = harness.client.ordered_scans.acquire_many(MAX_ORDERED_SCANS as u32).await;
+    let scan = RangeRequest { key: "a".into(), range_end: "b".into(), ..RangeRequest::default() };
+    let command = Command { session: None, op: Op::Range(scan) };
+    let error = harness.client.order_scan(command, Instant::now()).await.unwrap_err();
+    assert!(matches!(error, Error::Unreachable { .. }), "{error}");
+}
+
 /// A store that is empty until the test supplies the operator's checkpoint.
 #[derive(Debug, Default)]
 struct GivenCheckpoint {

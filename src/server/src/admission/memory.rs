@@ -109,8 +109,9 @@ pub(crate) fn hold_for_batch(commands: &[Bytes], memory: &ConnectionMemory) -> H
 /// from then on. Without gRPC, the whole body counts as one message, as it arrives.
 ///
 /// A message above [`MAX_UNAUTHENTICATED_BYTES`] is passed on only after `authenticated` has succeeded, and once there is
-/// memory for it. If `authenticated` fails, so does the request. A message counts [with its copy](with_copy), and the first
-/// one of any size is refused if the server [sheds calls](ConnectionMemory::admit_call).
+/// memory for it. If `authenticated` fails, so does the request. A message counts [with its copy](with_copy).
+///
+/// This is the only place where a server that [sheds calls](ConnectionMemory::admit_call) refuses one.
 pub(crate) fn count_request(
     request: Request,
     is_grpc: bool,
@@ -131,10 +132,13 @@ pub(crate) fn count_request(
     let state = (body, messages, Arc::clone(&held), memory.clone(), Some(authenticated));
     let frames = stream::try_unfold(state, move |state| async move {
         let (mut body, mut messages, held, memory, mut authenticated) = state;
-        let Some(frame) = body.frame().await.transpose()? else { return Ok::<_, axum::BoxError>(None) };
         let counted = messages.largest;
         // A refusal would also end what a link or an earlier message of the stream has begun.
         let may_refuse = !is_link && !messages.is_past_first;
+        if may_refuse && counted == 0 {
+            memory.admit_call(fixed)?;
+        }
+        let Some(frame) = body.frame().await.transpose()? else { return Ok::<_, axum::BoxError>(None) };
         if let Some(data) = frame.data_ref() {
             messages.advance(data);
         }
@@ -152,8 +156,7 @@ pub(crate) fn count_request(
         let missing = messages.largest - waiting;
         match (is_large, may_refuse) {
             (false, true) => memory.admit_call(fixed + waiting)?,
-            // With all that the call takes, or thousands of requests just above the size would fit among the waiting.
-            (true, true) if missing > 0 => memory.wait_for_request(fixed + messages.largest).await?,
+            (true, true) if missing > 0 => memory.wait_for_request(missing, fixed + waiting).await?,
             (true, false) if missing > 0 => memory.wait_for_message(missing).await,
             _ => {}
         }
@@ -530,7 +533,7 @@ mod tests {
         let request = Request::builder().uri(path).body(Body::new(StreamBody::new(frames))).unwrap();
         let (request, _held) = count_request(request, true, 1 << 20, &memory, async { Ok(()) });
         let _hoard = hoarder.hold(slots.limit() / 8 * 7);
-        let mut waiting = [(); 2].map(|()| Box::pin(memory.wait_for_request(slots.limit())));
+        let mut waiting = [(); 2].map(|()| Box::pin(memory.wait_for_request(slots.limit(), 0)));
         assert!(waiting.iter_mut().all(|request| request.now_or_never().is_none()));
         match tokio::time::timeout(Duration::from_millis(100), request.into_body().collect()).await {
             Ok(Ok(_)) => "passes",
@@ -553,6 +556,24 @@ mod tests {
             assert_eq!(outcome_without_memory(PUT, vec![message(100), large.clone()]).await, "waits");
             assert_eq!(outcome_without_memory(LINK, vec![large]).await, "waits");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_body_that_arrives_in_pieces_waits_for_no_memory_that_it_holds_already() {
+        const PIECES: usize = 20;
+        let slots = ConnectionSlots::new(2);
+        let memory = slots.take([10, 0, 0, 1].into()).await.memory();
+        let body_bytes = with_copy(PIECES * PART_BYTES);
+        let _hoard = memory.hold(slots.limit() / 8 * 7 - body_bytes - PART_BYTES);
+        let piece = || Ok::<_, Status>(Frame::data(Bytes::from(vec![b' '; PART_BYTES])));
+        let body = Body::new(StreamBody::new(stream::repeat_with(piece).take(PIECES)));
+        let (request, _held) = count_request(Request::new(body), false, 2 << 20, &memory, async { Ok(()) });
+        assert!(
+            tokio::time::timeout(Duration::from_secs(3), request.into_body().collect())
+                .await
+                .unwrap()
+                .is_ok()
+        );
     }
 
     fn compressed(bytes: usize) -> Vec<u8> {

@@ -34,6 +34,9 @@ pub(crate) async fn read_message<M: Message + Default>(
     mut body: RequestBody,
     held: &mut HeldMemory,
 ) -> Result<M, RequestBody> {
+    if !held.is_admitted() {
+        return Err(body);
+    }
     let mut read: Option<Bytes> = None;
     while !body.is_end_stream()
         && let Some(frame) = body.frame().await

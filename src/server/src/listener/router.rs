@@ -21,7 +21,7 @@ use super::calls::Spawner;
 use super::early_response::{may_be_discarded, serve_to_the_end};
 use super::fast_path::{RequestBody, encode, encode_apart, read_message, respond, respond_in_parts};
 use super::middleware::{
-    Offers, PortPolicy, as_in_etcd, is_answer, is_grpc, is_plain_grpc, not_served, serve_admitted, supervise,
+    Offers, PortPolicy, as_in_etcd, is_answer, is_plain_grpc, not_served, serve_admitted, supervise,
 };
 use super::streams::limit_streams;
 use crate::admin::health::HealthService;
@@ -113,17 +113,12 @@ impl ConnectionRouter {
         })
     }
 
-    /// Passes a request to its handler, unless this port's policy or a lack of memory refuses it.
+    /// Passes a request to its handler, unless this port's policy refuses it.
     ///
     /// A plain gRPC call that is a [`UnaryCall`] takes a fast path that bypasses the general router.
     fn dispatch(self: Arc<Self>, request: Request<RequestBody>) -> Responding {
         if let Some(refusal) = self.port.policy.refusal(&request, &self.connection.caller) {
             return Box::pin(std::future::ready(refusal));
-        }
-        if is_grpc(request.headers())
-            && let Err(refusal) = self.connection.memory.admit_call(0)
-        {
-            return Box::pin(std::future::ready(refusal.into_http()));
         }
         let path = request.uri().path();
         if !is_plain_grpc(&request) {
