@@ -17,7 +17,7 @@ use tokio::time::Instant;
 /// The budget of a process whose system does not say how much memory it has, in bytes.
 const ASSUMED_MEMORY: u64 = 2 << 30;
 
-/// The lowest limit for the memory of calls, in bytes: room for the largest request.
+/// The lowest limit for the memory of calls, in bytes: room for the largest gRPC request.
 pub const MIN_CALL_MEMORY: u64 = 16 << 20;
 
 /// Calls get a quarter of the budget, up to this many bytes. They get more only if a sixteenth of the budget is more.

@@ -60,14 +60,18 @@ const HEADER_BYTES: usize = 256;
 /// The number of headers that [`CALL_BYTES`] covers.
 const USUAL_HEADERS: usize = 6;
 
-/// Counts the fixed overhead and the headers of a call towards `memory`, until the returned guard is dropped. The
-/// call's messages are counted separately.
-pub(crate) fn hold_for_call(uri: &Uri, headers: &HeaderMap, memory: &ConnectionMemory) -> HeldMemory {
+/// Whether a call must [be admitted](ConnectionMemory::admit_call). With HTTP/1, a connection has only one.
+pub(crate) fn may_be_shed(request: &Request) -> bool {
+    request.version() == Version::HTTP_2 && !is_for_peers(request.uri().path())
+}
+
+/// The memory that a call takes with its headers, in bytes. Its messages are counted separately.
+pub(crate) fn call_bytes(uri: &Uri, headers: &HeaderMap) -> usize {
     let path = uri.path_and_query().map_or(0, |path| path.as_str().len());
     let authority = uri.authority().map_or(0, |authority| authority.as_str().len());
     let text: usize = headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
     let further_headers = headers.len().saturating_sub(USUAL_HEADERS);
-    memory.hold(CALL_BYTES + path + authority + text + further_headers * HEADER_BYTES)
+    CALL_BYTES + path + authority + text + further_headers * HEADER_BYTES
 }
 
 /// Buffers the request data that arrives while the service is not reading, and counts the buffer towards `memory`. The
@@ -109,9 +113,8 @@ pub(crate) fn hold_for_batch(commands: &[Bytes], memory: &ConnectionMemory) -> H
 /// from then on. Without gRPC, the whole body counts as one message, as it arrives.
 ///
 /// A message above [`MAX_UNAUTHENTICATED_BYTES`] is passed on only after `authenticated` has succeeded, and once there is
-/// memory for it. If `authenticated` fails, so does the request. A message counts [with its copy](with_copy).
-///
-/// This is the only place where a server that [sheds calls](ConnectionMemory::admit_call) refuses one.
+/// memory for it. If `authenticated` fails, so does the request. A message counts [with its copy](with_copy), and the first
+/// one of any size is refused if the server [sheds calls](ConnectionMemory::admit_call).
 pub(crate) fn count_request(
     request: Request,
     is_grpc: bool,
@@ -119,26 +122,23 @@ pub(crate) fn count_request(
     memory: &ConnectionMemory,
     authenticated: impl Future<Output = Result<(), Status>> + Send + 'static,
 ) -> (Request, Arc<Mutex<HeldMemory>>) {
-    let mut held = hold_for_call(request.uri(), request.headers(), memory);
-    held.add(BUFFER_BYTES);
+    let held = memory.hold(call_bytes(request.uri(), request.headers()) + BUFFER_BYTES);
     let fixed = held.bytes();
     let held = Arc::new(Mutex::new(held));
     if request.body().is_end_stream() {
         return (request, held);
     }
     let is_link = is_for_peers(request.uri().path());
+    let may_be_shed = may_be_shed(&request);
     let (parts, body) = request.into_parts();
     let messages = ArrivingMessages::new(is_grpc, max_bytes);
     let state = (body, messages, Arc::clone(&held), memory.clone(), Some(authenticated));
     let frames = stream::try_unfold(state, move |state| async move {
         let (mut body, mut messages, held, memory, mut authenticated) = state;
+        let Some(frame) = body.frame().await.transpose()? else { return Ok::<_, axum::BoxError>(None) };
         let counted = messages.largest;
         // A refusal would also end what a link or an earlier message of the stream has begun.
         let may_refuse = !is_link && !messages.is_past_first;
-        if may_refuse && counted == 0 {
-            memory.admit_call(fixed)?;
-        }
-        let Some(frame) = body.frame().await.transpose()? else { return Ok::<_, axum::BoxError>(None) };
         if let Some(data) = frame.data_ref() {
             messages.advance(data);
         }
@@ -155,7 +155,7 @@ pub(crate) fn count_request(
         }
         let missing = messages.largest - waiting;
         match (is_large, may_refuse) {
-            (false, true) => memory.admit_call(fixed + waiting)?,
+            (false, true) if may_be_shed => memory.admit_call(fixed + waiting)?,
             (true, true) if missing > 0 => memory.wait_for_request(missing, fixed + waiting).await?,
             (true, false) if missing > 0 => memory.wait_for_message(missing).await,
             _ => {}
@@ -179,8 +179,7 @@ pub(crate) async fn count_link<F: Future<Output = Response>>(
     memory: &ConnectionMemory,
     serve: impl FnOnce(Request) -> F,
 ) -> Response {
-    let mut held = hold_for_call(request.uri(), request.headers(), memory);
-    held.add(BUFFER_BYTES);
+    let held = memory.hold(call_bytes(request.uri(), request.headers()) + BUFFER_BYTES);
     let call = Arc::new(Mutex::new(LinkCall { fixed: held.bytes(), held, unsent: 0, is_read: true }));
     let reading = LinkPart::Request(Arc::clone(&call));
     let keep_reading = move |frame: Frame<Bytes>| {

@@ -333,7 +333,7 @@ pub(crate) fn document(status: StatusCode, body: impl Into<Body>) -> Response {
     (status, [(CONTENT_TYPE, "application/json")], body.into()).into_response()
 }
 
-fn error_response(status: &Status) -> Response {
+pub(crate) fn error_response(status: &Status) -> Response {
     let text = json!(status.message());
     let code = status.code() as i32;
     // Scripts match the text, so the keys are in etcd's order.

@@ -18,6 +18,8 @@ use tonic::Status;
 
 use super::fast_path::RequestBody;
 use super::middleware::is_grpc;
+use crate::admission::connection_slots::ConnectionMemory;
+use crate::admission::memory::call_bytes;
 
 /// The longest time that an error response is held back while the client is still sending its request. Data that
 /// arrives meanwhile is discarded.
@@ -30,12 +32,14 @@ pub(super) fn may_be_discarded(request: &Request<RequestBody>) -> bool {
 }
 
 /// Handles `request` with `serve`. Before returning an error response, reads the rest of the request body, for at most
-/// `DRAIN_TIMEOUT`.
+/// `DRAIN_TIMEOUT`. Meanwhile, the call counts towards `memory`.
 pub(super) async fn serve_to_the_end<F: Future<Output = Response>>(
     request: Request<RequestBody>,
+    memory: &ConnectionMemory,
     serve: impl FnOnce(Request<RequestBody>) -> F,
 ) -> Response {
     let (parts, body) = request.into_parts();
+    let bytes = call_bytes(&parts.uri, &parts.headers);
     let body = Arc::new(Mutex::new(body));
     let frames = || {
         let body = Arc::clone(&body);
@@ -45,6 +49,7 @@ pub(super) async fn serve_to_the_end<F: Future<Output = Response>>(
     };
     let response = serve(Request::from_parts(parts, RequestBody::new(StreamBody::new(frames())))).await;
     if !response.status().is_success() || response.headers().contains_key(Status::GRPC_STATUS) {
+        let _held = memory.hold(bytes);
         let mut rest = frames();
         let _ = timeout(DRAIN_TIMEOUT, async { while let Some(Ok(_)) = rest.next().await {} }).await;
     }
@@ -61,6 +66,7 @@ mod tests {
     use tokio::time::{Instant, sleep};
 
     use super::*;
+    use crate::admission::connection_slots::ConnectionSlots;
 
     /// How long a service that ignores the body takes to respond with `status`, if the body takes `upload` to arrive.
     async fn delay(status: StatusCode, upload: Duration) -> Duration {
@@ -69,8 +75,9 @@ mod tests {
             Ok::<_, Status>(Frame::data(Bytes::from_static(b"{}")))
         });
         let request = Request::new(RequestBody::new(StreamBody::new(body)));
+        let memory = ConnectionSlots::new(1).take([127, 0, 0, 1].into()).await.memory();
         let began = Instant::now();
-        let response = serve_to_the_end(request, |_| async { status.into_response() }).await;
+        let response = serve_to_the_end(request, &memory, |_| async { status.into_response() }).await;
         assert_eq!(response.status(), status);
         began.elapsed()
     }

@@ -26,12 +26,12 @@ use tonic::{Code, Status};
 use super::calls::Spawner;
 use crate::admission::connection_info::ConnectionInfo;
 use crate::admission::cpu_offload::serve_offloaded;
-use crate::admission::memory::{count_backlog, count_link, count_request, count_response};
+use crate::admission::memory::{count_backlog, count_link, count_request, count_response, may_be_shed};
 use crate::admission::result_queue::RoomSlot;
 use crate::api::errors::{invalid_message, other_cluster};
 use crate::api::frames::{ENCODING, failure};
 use crate::api::is_for_peers;
-use crate::etcd::json_gateway::{is_json, metadata_of};
+use crate::etcd::json_gateway::{error_response, is_json, metadata_of};
 use crate::observe::calls::{CountedCall, UNARY};
 use crate::service::SharedService;
 use crate::service::availability::needs_of;
@@ -104,8 +104,8 @@ impl PortPolicy {
     }
 }
 
-/// Serves a request, and counts the memory of the request and its response towards their connection. Also tells the
-/// service which connection the request came from.
+/// Serves a request unless it is refused for lack of memory, and counts the memory of the request and its response towards
+/// their connection. Also tells the service which connection the request came from.
 ///
 /// The path decides whether the body is measured as gRPC or as JSON. The content type is not trusted for that.
 pub(super) async fn serve_admitted<F>(
@@ -124,6 +124,15 @@ where
     request.extensions_mut().insert(connection.caller.clone());
     let is_json = is_json(request.uri().path());
     let is_for_peers = is_for_peers(request.uri().path());
+    if may_be_shed(&request)
+        && (is_json || is_grpc(request.headers()))
+        && let Err(refusal) = connection.memory.admit_call(0)
+    {
+        if let Some(counted) = service.activity.calls.begin(request.uri().path()) {
+            counted.end(refusal.code());
+        }
+        return if is_json { error_response(&refusal) } else { refusal.into_http() };
+    }
     let max_bytes = service.settings.max_message_bytes();
     // The transport limits the backlog of its lanes.
     let is_lane = is_for_peers && !request.uri().path().starts_with(LINK_SERVICE);

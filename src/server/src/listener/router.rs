@@ -27,7 +27,7 @@ use super::streams::limit_streams;
 use crate::admin::health::HealthService;
 use crate::admin::reflection::MAX_QUERY_BYTES;
 use crate::admission::connection_info::ConnectionInfo;
-use crate::admission::memory::hold_for_call;
+use crate::admission::memory::call_bytes;
 use crate::admission::result_queue::RoomSlot;
 use crate::etcd::json_gateway::with_json;
 use crate::etcd::large_reads::{LargeRead, needs_pages};
@@ -106,11 +106,8 @@ impl ConnectionRouter {
         if !may_be_discarded(&request) {
             return router.dispatch(request);
         }
-        let held = hold_for_call(request.uri(), request.headers(), &self.connection.memory);
-        Box::pin(async move {
-            let _held = held;
-            serve_to_the_end(request, |request| router.dispatch(request)).await
-        })
+        let memory = self.connection.memory.clone();
+        Box::pin(async move { serve_to_the_end(request, &memory, |request| router.dispatch(request)).await })
     }
 
     /// Passes a request to its handler, unless this port's policy refuses it.
@@ -156,7 +153,7 @@ impl ConnectionRouter {
     async fn take_fast_path<C: UnaryCall>(self: Arc<Self>, request: Request<RequestBody>) -> Response {
         let (mut parts, body) = request.into_parts();
         let connection = &self.connection;
-        let mut held = hold_for_call(&parts.uri, &parts.headers, &connection.memory);
+        let mut held = connection.memory.hold(call_bytes(&parts.uri, &parts.headers));
         let call = match read_message::<C>(body, &mut held).await {
             Ok(call) => call,
             Err(body) => {

@@ -169,7 +169,7 @@ impl ConnectionMemory {
     }
 
     /// Refuses a new call if only the headroom is left, and the caller's address holds more than an equal share of the rest.
-    /// A call asks before its first message, and again when a small one has arrived. It then holds `call_bytes` already.
+    /// A call asks when its headers arrive, and again when a small message does. It then holds `call_bytes` already.
     ///
     /// Connections that hold next to nothing still begin calls. They share a quarter of the headroom.
     pub(crate) fn admit_call(&self, call_bytes: usize) -> Result<(), Status> {
