@@ -1,11 +1,12 @@
 //! A client and n replicas, f of which may send anything.
 
 use bytes::Bytes;
-use consensusctl_core::{Configuration, Outcome, Signature, WallTime};
+use consensusctl_core::{Configuration, Outcome, Proposal, Signature, WallTime};
 
+use super::replies::DISPUTE_INTERVAL;
 use super::*;
 use crate::client::audience::{BROADCAST_INTERVAL, IGNORED_PERIOD, UNSEEN_PERIOD};
-use crate::message::{MAX_COMMANDS, REQUEST_BYTES};
+use crate::message::{MAX_COMMANDS, REQUEST_BYTES, REQUEST_SPAN, Reply};
 use crate::testing::{CLIENT, CLUSTER, Signers};
 
 const RETRY: Duration = Duration::from_millis(100);
