@@ -118,6 +118,9 @@ class _Request:
         # Of the alternatives, the first is the one that does the most, such as creating a watch.
         fields += [self.rng.choice([one.fields[0], self.rng.choice(one.fields)]) for one in message.oneofs]
         drawn = {field.name: self._draw_field(field) for field in fields}
+        if message.name == "Compare":
+            # The target must name the alternative that has the value.
+            drawn["target"] = message.oneofs[0].fields.index(fields[-1])
         if drawn.get("range_end"):
             drawn["key"] = PREFIX
         if drawn.get("ignore_value"):

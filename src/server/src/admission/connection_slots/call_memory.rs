@@ -178,11 +178,9 @@ impl ConnectionMemory {
             return Ok(());
         }
         let pool = self.pool();
-        let address = &self.state.address;
-        let share = pool.addresses.share_of(pool.limit() - pool.headroom());
-        let is_above_share = address.held.load(Ordering::Relaxed) > share;
-        let is_light = held <= address.connections.share_of(pool.addresses.share_of(pool.headroom() / 4));
-        if is_above_share && !is_light { Err(self.refusal()) } else { Ok(()) }
+        let address_share = pool.addresses.share_of(pool.headroom() / 4);
+        let is_light = held <= self.state.address.connections.share_of(address_share);
+        if self.is_above_share_with(0) && !is_light { Err(self.refusal()) } else { Ok(()) }
     }
 
     fn refusal(&self) -> Status {
@@ -251,13 +249,24 @@ impl ConnectionMemory {
         let capacity = self.pool().headroom() / 2;
         let waiting = self.pool().waiting_requests.get_or_init(|| StreamLimit::new(None, capacity));
         let request = StreamHolder::new(self.state.flow.clone());
-        // A larger share could not be won from an address that has taken all.
-        let units = (bytes + call_bytes).min(capacity / 2);
-        let _share = waiting.take(&request, units).ok_or_else(|| self.refusal())?;
-        tokio::select! {
-            () = self.wait_for_memory(bytes, REQUEST_TIMEOUT) => Ok(()),
-            _ = timeout(REFUSAL_TIMEOUT, request.evicted()) => Err(self.refusal()),
+        // A request that takes all of the room gives way to any smaller one of another address.
+        let max_units = if self.is_above_share_with(bytes) { capacity } else { capacity / 2 };
+        if let Some(_share) = waiting.take(&request, (bytes + call_bytes).min(max_units)) {
+            tokio::select! {
+                () = self.wait_for_memory(bytes, REQUEST_TIMEOUT) => return Ok(()),
+                _ = timeout(REFUSAL_TIMEOUT, request.evicted()) => {}
+            }
         }
+        // The caller of a large request has been authenticated, so it must not be throttled like a stranger.
+        self.state.throttle.on_answer();
+        Err(self.refusal())
+    }
+
+    /// Whether the caller's address would hold more than an equal share of the memory apart from the headroom.
+    fn is_above_share_with(&self, more_bytes: usize) -> bool {
+        let pool = self.pool();
+        let share = pool.addresses.share_of(pool.limit() - pool.headroom());
+        self.state.address.held.load(Ordering::Relaxed) + more_bytes > share
     }
 
     fn must_wait_for(&self, bytes: usize) -> bool {
@@ -441,9 +450,11 @@ mod tests {
             tokio::time::sleep(REQUEST_TIMEOUT / 2).await;
             drop(held);
         };
-        let (admitted, ()) =
-            tokio::join!(futures_util::future::join_all([&busy, &busy, &busy, &other].map(&wait)), answer);
-        assert_eq!(admitted, [true, false, false, true]);
+        let (admitted, ()) = tokio::join!(
+            futures_util::future::join_all([&busy, &busy, &other, &other, &other].map(&wait)),
+            answer
+        );
+        assert_eq!(admitted, [false, false, true, true, false]);
         assert!(!busy.is_evicted());
     }
 
@@ -477,6 +488,8 @@ mod tests {
         let _held = memory.hold(slots.limit() - 1);
         assert!(memory.wait_for_request(1 << 20, 0).await.is_err());
         assert!(!memory.is_evicted());
+        slot.throttle().on_drained();
+        assert!(!slot.throttle().is_new(), "the refusal is an answer");
     }
 
     #[tokio::test]

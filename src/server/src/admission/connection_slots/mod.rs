@@ -70,7 +70,6 @@ struct OpenConnections {
     addresses: BTreeMap<Principal, Arc<AddressUse>>,
 }
 
-#[derive(Default)]
 pub(super) struct SlotState {
     /// When the connection last received data, in milliseconds since the server began tracking connections.
     last_active: AtomicU64,
@@ -81,6 +80,7 @@ pub(super) struct SlotState {
     /// Whether the connection is that of a member, which is never closed to free its slot.
     is_kept: AtomicBool,
     flow: Flow,
+    throttle: Arc<Throttle>,
     /// The per-member quota that this connection's memory counts towards. Set only if the caller is a cluster member.
     account: OnceLock<Arc<MemberAccount>>,
     is_evicted: AtomicBool,
@@ -103,7 +103,6 @@ impl SlotState {
 pub(crate) struct ConnectionSlot {
     number: u64,
     state: Arc<SlotState>,
-    throttle: Arc<Throttle>,
     slots: ConnectionSlots,
 }
 
@@ -182,10 +181,20 @@ impl ConnectionSlots {
         let throttle = Arc::new(Throttle::new(Arc::clone(&self.0.budget), flow.clone()));
         let address = Arc::clone(open.addresses.entry(flow.principal.clone()).or_default());
         address.open_connections.fetch_add(1, Ordering::Relaxed);
-        let last_active = AtomicU64::new(self.now());
-        let state = Arc::new(SlotState { last_active, address, flow, ..SlotState::default() });
+        let state = Arc::new(SlotState {
+            last_active: self.now().into(),
+            held: 0.into(),
+            address,
+            results: OnceLock::new(),
+            is_kept: false.into(),
+            flow,
+            throttle,
+            account: OnceLock::new(),
+            is_evicted: false.into(),
+            evicted: Arc::default(),
+        });
         open.slots.insert(number, Arc::clone(&state));
-        Some(ConnectionSlot { number, state, throttle, slots: self.clone() })
+        Some(ConnectionSlot { number, state, slots: self.clone() })
     }
 }
 
@@ -247,8 +256,8 @@ impl ConnectionSlot {
     /// Protects this connection from being closed to make room for another one.
     pub(crate) fn keep(&self) {
         self.state.is_kept.store(true, Ordering::Release);
-        self.throttle.on_answer();
-        self.throttle.on_drained();
+        self.state.throttle.on_answer();
+        self.state.throttle.on_drained();
     }
 
     /// Counts new calls towards a member's rate limit. If the limit is exceeded, returns how long to stop reading the
@@ -272,7 +281,7 @@ impl ConnectionSlot {
     }
 
     pub(crate) fn throttle(&self) -> &Arc<Throttle> {
-        &self.throttle
+        &self.state.throttle
     }
 
     pub(crate) fn memory(&self) -> ConnectionMemory {
