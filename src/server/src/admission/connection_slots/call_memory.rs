@@ -242,16 +242,20 @@ impl ConnectionMemory {
     /// requests share half of the [headroom](MemoryPool::headroom), and those that exceed it are refused.
     /// So are those that have waited for [`REFUSAL_TIMEOUT`]. A request counts with the `bytes` that it waits for, and with the
     /// `call_bytes` that it holds already.
+    ///
+    /// An address above its share gives way to the others: its request overtakes none that waits. It waits only alone, and
+    /// until another address displaces it.
     pub(crate) async fn wait_for_request(&self, bytes: usize, call_bytes: usize) -> Result<(), Status> {
-        if !self.must_wait_for(bytes) {
-            return Ok(());
-        }
         let capacity = self.pool().headroom() / 2;
         let waiting = self.pool().waiting_requests.get_or_init(|| StreamLimit::new(None, capacity));
+        let is_greedy = !self.state.is_kept.load(Ordering::Acquire) && self.is_above_share_with(bytes);
+        let must_give_way = is_greedy && waiting.usage().used > 0;
+        if !must_give_way && !self.must_wait_for(bytes) {
+            return Ok(());
+        }
         let request = StreamHolder::new(self.state.flow.clone());
-        // A request that takes all of the room gives way to any smaller one of another address.
-        let max_units = if self.is_above_share_with(bytes) { capacity } else { capacity / 2 };
-        if let Some(_share) = waiting.take(&request, (bytes + call_bytes).min(max_units)) {
+        let units = if is_greedy { capacity } else { (bytes + call_bytes).min(capacity / 2) };
+        if let Some(_share) = waiting.take(&request, units) {
             tokio::select! {
                 () = self.wait_for_memory(bytes, REQUEST_TIMEOUT) => return Ok(()),
                 _ = timeout(REFUSAL_TIMEOUT, request.evicted()) => {}
@@ -456,6 +460,22 @@ mod tests {
         );
         assert_eq!(admitted, [false, false, true, true, false]);
         assert!(!busy.is_evicted());
+    }
+
+    #[tokio::test]
+    async fn an_address_above_its_share_takes_no_memory_for_which_another_waits() {
+        const BYTES: usize = 1 << 20;
+        let slots = ConnectionSlots::new(2);
+        let [busy, other] = [slots.take(CALLER).await, slots.take([127, 0, 0, 2].into()).await];
+        let [busy, other] = [&busy, &other].map(ConnectionSlot::memory);
+        slots.0.memory.limit.store(32 * BYTES, Ordering::Relaxed);
+        let mut held = busy.hold(slots.limit() / 8 * 7);
+        let _call = other.hold(1);
+        let mut waiting = Box::pin(other.wait_for_request(BYTES, 1));
+        assert!(futures_util::FutureExt::now_or_never(waiting.as_mut()).is_none());
+        held.set(held.bytes() - 2 * BYTES);
+        assert!(busy.wait_for_request(BYTES, 0).await.is_err());
+        assert!(waiting.await.is_ok());
     }
 
     #[tokio::test(start_paused = true)]
