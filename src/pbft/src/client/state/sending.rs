@@ -44,7 +44,7 @@ impl Client {
     /// Sends the queued commands, packed into as few requests as possible.
     ///
     /// A command stays queued if its counter is [`REQUEST_SPAN`] or more above that of the oldest unanswered command.
-    /// Bulk commands also need room in the [`Window`].
+    /// Bulk commands also need room in the [window](crate::client::window).
     pub(super) fn send_queued(&mut self, now: Time, out: &mut ClientOut) {
         if self.asked_members.is_none() && self.queue.has_any() {
             self.ask_for_members(now, out);
@@ -76,7 +76,7 @@ impl Client {
     /// Sends a request, and returns `true` if it went only to the primary.
     ///
     /// The request goes to all replicas instead if the client does not know the current view, and hence the primary.
-    /// Some small requests also go to all replicas: see [`Audience`].
+    /// Some small requests also go to all replicas: see [`audience`](crate::client::audience).
     fn send(&mut self, now: Time, request: &Signed<Request>, has_bulk: bool, out: &mut ClientOut) -> bool {
         let is_costly = has_bulk || self.is_congested(now);
         let cost =
