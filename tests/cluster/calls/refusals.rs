@@ -31,7 +31,8 @@ fn assert_refused(result: Result<(), Status>, method: &str) {
 async fn take_the_memory(channel: &Channel, method: &MethodDescriptor) -> JoinSet<Result<(), Status>> {
     let mut calls = JoinSet::new();
     for _ in 0..UNFINISHED_CALLS {
-        let (channel, method) = (channel.clone(), method.clone());
+        let channel = channel.clone();
+        let method = method.clone();
         calls.spawn(async move { open(&channel, &method, Request::new(pending())).await.map(drop) });
     }
     let first = timeout(TIMEOUT, calls.join_next()).await.expect("a call is refused");
@@ -45,7 +46,8 @@ async fn refuses_only_the_greedy(address: &str) {
     // Other connections still begin calls. These keep the memory short, even if a call of the cluster itself ends.
     let mut watches = Vec::new();
     for _ in 0..20 {
-        let (channel, watch) = (connect(address), method("Watch"));
+        let channel = connect(address);
+        let watch = method("Watch");
         let create = once(message(&watch, json!({"create_request": {"key": bytes("k")}})));
         let mut responses = open(&channel, &watch, Request::new(create.chain(pending()))).await.unwrap();
         assert_eq!(responses.message().await.unwrap(), Some(()));

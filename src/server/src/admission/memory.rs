@@ -114,7 +114,7 @@ pub(crate) fn hold_for_batch(commands: &[Bytes], memory: &ConnectionMemory) -> H
 ///
 /// A message above [`MAX_UNAUTHENTICATED_BYTES`] is passed on only after `authenticated` has succeeded, and once there is
 /// memory for it. If `authenticated` fails, so does the request. A message counts [with its copy](with_copy), and the first
-/// one of any size is refused if the server [sheds calls](ConnectionMemory::admit_call).
+/// one of any size may be refused if the server [sheds calls](ConnectionMemory::admit_call).
 pub(crate) fn count_request(
     request: Request,
     is_grpc: bool,
