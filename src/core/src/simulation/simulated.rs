@@ -262,9 +262,6 @@ pub trait InvariantChecker<P: Protocol>: Send {
     /// checker is not told of most of their events, because no invariant applies to them.
     fn new(nodes: &[NodeId], bootstrap: usize, adversaries: &[NodeId]) -> Self;
 
-    /// Tells the checker after how long the nodes must reject a request. Called before a node's first step.
-    fn set_request_timeout(&mut self, _timeout: Duration) {}
-
     /// The node's protocol is about to handle `input`. `now` is the node's own clock, and `options` are its settings.
     fn handling(&mut self, _node: NodeId, _now: Time, _options: &P::Options, _input: &Input<P::Message>) {}
 

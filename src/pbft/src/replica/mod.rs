@@ -356,11 +356,6 @@ impl Replica {
         (self.checkpoints.most_kept(), self.views.most_kept())
     }
 
-    /// When the stalest of the kept signs of a faulty peer last occurred. Used by the simulator.
-    pub(crate) fn stalest_suspicion(&self) -> Option<Time> {
-        self.suspicions.stalest()
-    }
-
     /// When this replica last suspected a peer of sending a wrong state. Used by the simulator.
     pub(crate) fn last_wrong_state(&self) -> Option<Time> {
         self.suspicions.last_observed(Symptom::WrongState)

@@ -1,7 +1,6 @@
 //! [`PbftInvariants`]: passes each event to the checks.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use consensusctl_core::simulation::{CheckResult, InvariantChecker, Violation};
 use consensusctl_core::{
@@ -34,8 +33,6 @@ pub struct PbftInvariants {
     beyond_fault_model: bool,
     /// Whether injected faults may last indefinitely. If so, the number of retransmissions has no bound either.
     faults_may_last: bool,
-    /// After how long a request of a node's own client must be rejected.
-    request_timeout: Duration,
     promises: Promises,
     certificates: Certificates,
     execution: Execution,
@@ -97,7 +94,6 @@ impl InvariantChecker<Pbft> for PbftInvariants {
             f,
             beyond_fault_model: adversaries.len() > f,
             faults_may_last: false,
-            request_timeout: Duration::ZERO,
             adversaries: adversaries.iter().copied().collect(),
             promises: Promises::default(),
             certificates: Certificates::new(members, adversaries),
@@ -114,23 +110,19 @@ impl InvariantChecker<Pbft> for PbftInvariants {
         }
     }
 
-    fn set_request_timeout(&mut self, timeout: Duration) {
-        self.request_timeout = timeout;
-    }
-
     fn handling(&mut self, node: NodeId, now: Time, options: &Options, input: &Input<Message>) {
         if let Input::TransferLeadership(successor) = input {
             self.departures.dismissed(node, *successor);
         }
         if let Some(shadow) = self.shadows.get_mut(&node) {
-            shadow.before(now, options, self.request_timeout, input);
+            shadow.before(now, options, input);
         }
         self.defences.handling(input);
     }
 
     fn handled(&mut self, node: NodeId, replica: &Pbft, out: &Out) -> CheckResult {
         let Some(shadow) = self.shadows.get_mut(&node) else { return Ok(()) };
-        shadow.after(replica, out, &self.adversaries)
+        shadow.after(replica, out)
     }
 
     fn wrote(&mut self, node: NodeId, lsn: Lsn, record: Record) -> CheckResult {

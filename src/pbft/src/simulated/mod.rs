@@ -53,7 +53,6 @@ mod voter_sets;
 use consensusctl_core::simulation::{Lie, LieSetup, Rng, Simulated};
 use consensusctl_core::{ClientSetup, Index, NodeId, Outcome, RequestId, VotingClient};
 use invariants::PbftInvariants;
-use shadow::SLOTS_AT_ONCE;
 use voter_sets::Thresholds;
 
 use crate::Pbft;
@@ -63,6 +62,7 @@ use crate::describe;
 use crate::message::{Evidence, Message, REQUEST_SPAN, Signed, statement_size};
 use crate::options::Options;
 use crate::state::record::Record;
+use crate::state::slot_help::SLOTS_AT_ONCE;
 
 /// The checks' own bound on the size of a record, in bytes: a full batch, or a NEW-VIEW with full windows.
 fn largest_record(options: &Options, nodes: usize) -> usize {
@@ -155,7 +155,11 @@ impl Simulated for Pbft {
     /// peer that fetches a snapshot. It also allows for the checkpoints within the `SLOTS_AT_ONCE` slots that a lagging
     /// replica executes at once. Each slot of the window may be a null request, and so have a checkpoint.
     fn most_states(options: &Options, nodes: usize) -> Option<usize> {
-        Some(nodes + 2 + (options.window + SLOTS_AT_ONCE.div_ceil(options.checkpoint_interval)) as usize)
+        Some(
+            nodes
+                + 2
+                + (options.window + (SLOTS_AT_ONCE as u64).div_ceil(options.checkpoint_interval)) as usize,
+        )
     }
 
     /// Returns an upper bound on the size of a replica's log, in bytes.

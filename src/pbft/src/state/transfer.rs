@@ -35,7 +35,7 @@ pub(crate) const PIECES_AT_ONCE: u32 = 4;
 /// once, because reads from the peer's previous attempt may still be running.
 pub(crate) const PIECES_PER_REPLICA: usize = 2 * PIECES_AT_ONCE as usize;
 /// The highest number of pieces that is accepted for a state.
-const MAX_PIECES: u32 = 1 << 20;
+pub(crate) const MAX_PIECES: u32 = 1 << 20;
 /// The initial timeout for the next snapshot piece, in status intervals. When it expires, another peer is asked.
 const PATIENCE_INTERVALS: u32 = 10;
 /// The longest time for which a snapshot is fetched from one peer before switching to the next, in status intervals.

@@ -1,7 +1,6 @@
 //! The events that the invariant checker receives, and the invariants that they are checked against.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use consensusctl_core::simulation::{CheckResult, InvariantChecker, Simulated as _, Violation};
 use consensusctl_core::{
@@ -32,17 +31,8 @@ impl InvariantChecker<Raft> for RaftInvariants {
         }
     }
 
-    fn set_request_timeout(&mut self, timeout: Duration) {
-        self.request_timeout = timeout;
-    }
-
     fn handling(&mut self, _node: NodeId, now: Time, options: &Options, input: &Input<Message>) {
-        self.stimulus = Some(Stimulus {
-            now,
-            request_timeout: self.request_timeout,
-            options: options.clone(),
-            input: input.clone(),
-        });
+        self.stimulus = Some(Stimulus { now, options: options.clone(), input: input.clone() });
     }
 
     fn handled(&mut self, node: NodeId, replica: &Raft, out: &Out) -> CheckResult {

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use consensusctl_core::simulation::{CheckResult, Simulated as _, Violation};
 use consensusctl_core::{Configuration, DataId, Index, NodeId, VecMap};
@@ -30,8 +29,6 @@ pub struct RaftInvariants {
     pub(super) shadows: Vec<Shadow>,
     /// The configuration with which the cluster began.
     pub(super) founders: Arc<Configuration>,
-    /// After how long a request of a node's own client must be rejected.
-    pub(super) request_timeout: Duration,
     /// The input of the current step.
     pub(super) stimulus: Option<Stimulus>,
     /// The last known contents of the data directories that nodes have lost, by node id and directory id.

@@ -66,7 +66,6 @@ impl<P: Simulated, W: Workload> World<P, W> {
             process_id: node.incarnation,
         };
         let mut config = self.engine_config(n);
-        self.observed.invariants.set_request_timeout(config.request_timeout);
         config.keys = config.keys.trusting(self.operator.checkpoint);
         let assembled = match assemble(host, config, self.workload.machine()) {
             Ok(assembled) => assembled,

@@ -6,10 +6,13 @@ use consensusctl_core::{
     FailureDetection as _, Input, InstallFailure, InstallProgress, NodeId, Protocol as _, Time, VecMap,
 };
 
-use super::facts::{Facts, HEARD_INTERVALS, Standing};
+use super::facts::{Facts, Standing};
 use crate::Pbft;
 use crate::message::{Message, View};
 use crate::replica::Replica;
+
+/// How many status intervals a peer counts as reachable after its last message.
+const HEARD_INTERVALS: u64 = 5;
 
 /// How far below its stable checkpoint a replica examines votes at most, in windows.
 const EXAMINED_WINDOWS: u64 = 2;

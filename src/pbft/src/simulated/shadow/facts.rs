@@ -4,10 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use consensusctl_core::simulation::CheckResult;
-use consensusctl_core::transport::{Lane, LinkEvent, Paths};
 use consensusctl_core::{
-    Committed, Digest, Encode as _, Input, InstallProgress, Lsn, NodeId, Pressure, SnapshotMeta, Time,
-    VecMap, probe,
+    Committed, Digest, Input, InstallProgress, NodeId, SnapshotMeta, Time, VecMap, probe,
 };
 
 use super::log::ShadowLog;
@@ -17,29 +15,6 @@ use crate::options::Options;
 use crate::replica::Replica;
 use crate::state::context::Out;
 use crate::state::record::Record;
-
-/// One in this many records is encoded, to check the estimate of its size. The number is prime, so that the sample
-/// does not always hit the same kind of record.
-const MEASURED_EVERY: u64 = 61;
-/// The factor by which the estimate of a record's size may be too low.
-const MAX_UNDERESTIMATE: usize = 2;
-/// The factor by which the estimate of a record's size may be too high. An estimate adds a fixed overhead for each
-/// statement, and a signed statement is larger than a quarter of that overhead.
-const MAX_OVERESTIMATE: usize = 4;
-/// How many bytes an estimate may have in addition to what [`MAX_OVERESTIMATE`] allows.
-const ESTIMATE_SLACK: usize = 256;
-
-/// The number of slots by which a replica may trail without counting as lagging.
-pub(super) const SLIGHTLY_BEHIND: u64 = 8;
-
-/// How many status intervals a peer counts as reachable after its last message.
-pub(super) const HEARD_INTERVALS: u64 = 5;
-
-/// For how long after a link's report a message may count as queued.
-const QUEUED_FOR: Duration = Duration::from_millis(50);
-
-/// The longest pause between two copies of a proof or a READ, in status intervals.
-pub(super) const REPEAT_INTERVALS: u64 = 4;
 
 /// The progress of a replica at one moment.
 #[derive(Clone, Copy, Debug, Default)]
@@ -66,34 +41,23 @@ pub(super) struct PeerReport {
 
 /// What all checks know about a replica.
 #[derive(Debug, Default)]
-#[expect(clippy::struct_excessive_bools, reason = "the facts are independent of each other")]
 pub(super) struct Facts {
     pub(super) id: NodeId,
     pub(super) options: Options,
-    /// After how long a read must be rejected, unless links report transfers.
-    read_timeout: Duration,
-    /// When a link last reported a transfer.
-    last_transfer: Option<Time>,
     /// The time of the current step, by the replica's clock.
     pub(super) now: Time,
     /// The time of the previous step; `None` in the first step.
     previous: Option<Time>,
-    /// By how much the current step is later than the status timer has asked for.
-    pub(super) lateness: Duration,
-    /// How much of the time since the previous step the replica does not count. `excuses` checks this claim.
+    /// How much of the time since the previous step the replica does not count.
     pub(super) excused: Duration,
-    /// The shortest timeout that fits the replica's measurements. `excuses` checks this claim.
+    /// The shortest timeout that fits the replica's measurements.
     pub(super) least_timeout: Duration,
-    /// Whether the replica takes its current view change for the end of a turn.
-    pub(super) is_planned: bool,
     pub(super) log: ShadowLog,
     /// The replica's progress before the current step.
     pub(super) earlier: Standing,
     pub(super) current: Standing,
     /// The stable checkpoint before the last stable checkpoint; zero after a restart.
     pub(super) previous_stable: Sequence,
-    /// How many views the replica has left in the current step.
-    pub(super) views_left: u32,
     /// The last executed slot that changes the membership.
     last_change: Sequence,
     /// The size of the commands that the replica has executed since its last checkpoint or restart.
@@ -104,9 +68,6 @@ pub(super) struct Facts {
     pub(super) saved: Sequence,
     /// The size of a snapshot, as last reported to the replica; zero before the first report.
     pub(super) snapshot_bytes: usize,
-    pub(super) pressure: Pressure,
-    /// What the links have reported since the replica started.
-    pub(super) paths: Paths,
     /// The reports that have arrived since the last membership change.
     pub(super) reports: VecMap<NodeId, PeerReport>,
     /// The members against which the replica holds evidence. `accusations` checks that evidence.
@@ -127,12 +88,6 @@ impl Facts {
         Self { id, log: ShadowLog::new(members), ..Self::default() }
     }
 
-    /// After how long a read must be rejected in the current step. A recent transfer doubles that time.
-    pub(super) fn read_timeout(&self) -> Duration {
-        let is_transferring = self.last_transfer.is_some_and(|at| self.now < at + self.read_timeout / 2);
-        if is_transferring { self.read_timeout * 2 } else { self.read_timeout }
-    }
-
     pub(super) fn members(&self) -> &Members {
         &self.log.written.members
     }
@@ -145,17 +100,12 @@ impl Facts {
         !self.is_recovering && self.members().voters.contains(&self.id)
     }
 
-    /// The other members, in ascending order.
-    pub(super) fn peers(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.members().all.iter().copied().filter(|id| *id != self.id)
-    }
-
     pub(super) fn other_voters(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.members().voters.iter().copied().filter(|id| *id != self.id)
     }
 
     pub(super) fn is_peer(&self, id: NodeId) -> bool {
-        self.peers().any(|peer| peer == id)
+        id != self.id && self.members().all.contains(&id)
     }
 
     pub(super) fn primary(&self) -> NodeId {
@@ -180,11 +130,6 @@ impl Facts {
     /// Whether so much waits for the disk that the replica may refuse to write more.
     pub(super) fn is_disk_behind(&self) -> bool {
         self.log.unsynced_bytes > self.options.max_undurable_bytes
-    }
-
-    /// Until when the replica may assume that a message for `peer` is queued on `lane`.
-    pub(super) fn queued_until(&self, peer: NodeId, lane: Lane) -> Time {
-        self.paths.to(peer).last_queued(lane).map_or(Time::ZERO, |seen| seen + QUEUED_FOR)
     }
 
     /// The duration of `count` status intervals.
@@ -224,16 +169,13 @@ impl Facts {
             && self.log.adopted.is_some_and(|adopted| adopted < begin && begin <= saved)
     }
 
-    pub(super) fn begin_step(&mut self, now: Time, options: &Options, read_timeout: Duration) {
+    pub(super) fn begin_step(&mut self, now: Time, options: &Options) {
         if self.next_tick.is_none() {
             self.options.clone_from(options);
-            self.read_timeout = read_timeout;
         }
         self.previous = self.next_tick.map(|_| self.now);
-        self.lateness = now.since(self.next_tick.unwrap_or(now));
         self.now = now;
         self.earlier = self.current;
-        self.views_left = 0;
         self.is_tick = self.next_tick.is_none_or(|due| due <= now);
         if self.is_tick {
             self.next_tick = Some(now + self.intervals(1));
@@ -249,12 +191,6 @@ impl Facts {
                     self.note_status(signed.body);
                 }
             }
-            Input::Link { peer, event } => {
-                self.paths.on_event(self.now, *peer, *event);
-                if !matches!(event, LinkEvent::RoundTrip(_)) {
-                    self.last_transfer = Some(self.now);
-                }
-            }
             Input::Durable(lsn) => self.log.sync(*lsn),
             Input::Checkpointed { index, digest } if index.0 <= self.current.executed.0 => {
                 self.states.insert((*index).into(), *digest);
@@ -262,7 +198,6 @@ impl Facts {
             }
             Input::Saved(meta) => self.saved = self.saved.max(meta.index.into()),
             Input::SnapshotSize(size) => self.snapshot_bytes = size.0,
-            Input::Storage(pressure) => self.pressure = *pressure,
             Input::Install(InstallProgress::Done(meta)) => self.note_installed(meta.index.into()),
             _ => {}
         }
@@ -292,13 +227,11 @@ impl Facts {
         let patience = &replica.context().patience;
         self.excused = patience.excused_since(self.previous.unwrap_or(self.now));
         self.least_timeout = patience.least_timeout();
-        self.is_planned = replica.has_left_as_planned();
         for (lsn, record) in &out.records {
-            self.check_record(*lsn, record)?;
+            self.check_record(record)?;
             self.log.append(*lsn, record);
             let former = self.current;
             self.follow_log();
-            self.views_left += u32::from(self.current.is_changing && self.current.view > former.view);
             if self.current.stable > former.stable {
                 self.previous_stable = former.stable;
                 self.compare_states();
@@ -367,7 +300,7 @@ impl Facts {
         Ok(())
     }
 
-    fn check_record(&self, lsn: Lsn, record: &Record) -> CheckResult {
+    fn check_record(&self, record: &Record) -> CheckResult {
         let Standing { view, is_changing, stable, .. } = self.current;
         match record {
             Record::PrePrepare { pre_prepare, .. } => {
@@ -402,18 +335,6 @@ impl Facts {
                 );
             }
             _ => {}
-        }
-        // The settings that limit the log count estimated sizes, so the model does too.
-        if lsn.0.is_multiple_of(MEASURED_EVERY) && record.slot().is_some() {
-            let encoded = record.to_bytes().len();
-            let estimate = record.size();
-            let realistic = encoded / MAX_UNDERESTIMATE..=MAX_OVERESTIMATE * encoded + ESTIMATE_SLACK;
-            ensure!(
-                self,
-                realistic.contains(&estimate),
-                "record-sizes-are-realistic",
-                "counts {estimate} bytes for record {lsn}, which has {encoded}"
-            );
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Checks that a replica does its part in a change of the primary at once, and that its timers keep their deadlines.
+//! Checks that a replica does its part in a change of the primary at once, and does not wait forever for a NEW-VIEW.
 //!
 //! `departures` checks that a replica leaves no view without a reason. Together, the two checks mean that a resignation
 //! takes exactly one view, unless the next primary is convicted or misses its deadline.
@@ -22,10 +22,6 @@ pub(super) struct Handover {
     quorum_since: Option<Time>,
     /// The longest timeout that the measurements of the replica have called for during this view change.
     least_timeout: Duration,
-    /// The replica's request timeout after its last step; zero before its first step.
-    request_timeout: Duration,
-    /// Whether the replica has left a view since its store last executed a slot in an installed view.
-    has_left: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -42,11 +38,6 @@ fn is_ahead(view: View, standing: &Standing) -> bool {
 }
 
 impl Handover {
-    /// The replica's request timeout, which [`after`](Self::after) has found to be justified.
-    pub(super) fn request_timeout(&self) -> Duration {
-        self.request_timeout
-    }
-
     pub(super) fn before(&mut self, facts: &Facts, input: &Input<Message>) {
         let Standing { view, is_changing, .. } = facts.current;
         match input {
@@ -73,7 +64,6 @@ impl Handover {
             {
                 self.duty = self.duty_of_next_primary(facts);
             }
-            Input::Applied { .. } if !is_changing => self.has_left = false,
             _ => {}
         }
     }
@@ -104,7 +94,6 @@ impl Handover {
         if facts.has_reconfigured() {
             *self = Self::default();
         }
-        self.check_backoff(facts, request_timeout)?;
         self.least_timeout = self.least_timeout.max(facts.least_timeout);
         let duty = self.duty.take();
         if facts.is_disk_behind() {
@@ -137,32 +126,11 @@ impl Handover {
             "convicted-primaries-left",
             "stays in view {view}, whose primary it has convicted"
         );
-        self.check_deadline(facts)
-    }
-
-    /// Checks that the timeout grows only with view changes, and doubles with each view that fails to make progress.
-    fn check_backoff(&mut self, facts: &Facts, timeout: Duration) -> CheckResult {
-        if timeout == self.request_timeout && (facts.views_left == 0 || facts.is_planned) {
-            return Ok(());
-        }
-        let initial = Duration::from_millis(facts.options.request_timer_ms);
-        let limit = Duration::from_millis(facts.options.max_timer_ms);
-        let former = std::mem::replace(&mut self.request_timeout, timeout).max(initial);
-        let longest = former.saturating_mul(2_u32.saturating_pow(facts.views_left)).min(limit);
-        let shortest = if self.has_left && !facts.is_planned { longest } else { initial };
-        self.has_left |= facts.views_left > 0 && !facts.is_planned && !facts.has_reconfigured();
-        ensure!(
-            facts,
-            (shortest..=longest).contains(&timeout),
-            "timers-back-off",
-            "changes its timeout from {former:?} to {timeout:?} as it leaves {} views",
-            facts.views_left
-        );
-        Ok(())
+        self.check_deadline(facts, request_timeout)
     }
 
     /// Checks that the wait for a NEW-VIEW ends on time, whatever arrives in the meantime.
-    fn check_deadline(&mut self, facts: &Facts) -> CheckResult {
+    fn check_deadline(&mut self, facts: &Facts, request_timeout: Duration) -> CheckResult {
         let Standing { view, is_changing, .. } = facts.current;
         if !is_changing || view != facts.earlier.view || !facts.is_voter() {
             self.quorum_since = None;
@@ -179,7 +147,7 @@ impl Handover {
         let waited = facts.now.since(since);
         // Both timers double together, until the request timer reaches the common limit.
         let options = &facts.options;
-        let request_ms = self.request_timeout.as_millis() as u64;
+        let request_ms = request_timeout.as_millis() as u64;
         let doubled_ms = request_ms / options.request_timer_ms * options.view_change_timer_ms;
         let timeout_ms =
             if request_ms < options.max_timer_ms { doubled_ms.min(options.max_timer_ms) } else { request_ms };

@@ -120,10 +120,6 @@ impl ShadowLog {
         self.adopted.is_some_and(|adopted| at <= adopted)
     }
 
-    pub(super) fn is_synced(&self) -> bool {
-        self.unsynced.is_empty()
-    }
-
     /// Drops the records after `last`, which a crash has lost.
     pub(super) fn crash(&mut self, last: Lsn) {
         self.sync(last);
@@ -157,11 +153,6 @@ impl ShadowLog {
     pub(super) fn content(&self, lsn: Lsn) -> Option<Content> {
         let position = self.contents.binary_search_by_key(&lsn, |(lsn, _)| *lsn).ok()?;
         Some(self.contents[position].1)
-    }
-
-    /// Whether the replica must be able to read the batch and the COMMITs of this slot from its disk.
-    pub(super) fn can_serve(&self, sequence: Sequence) -> bool {
-        sequence > self.released && self.ends.get(&sequence).is_some_and(|end| end.lsn <= self.durable)
     }
 
     /// The size of the records after an executed slot, in bytes; `None` if the log may lack some of these records.

@@ -3,7 +3,8 @@
 //! [`Facts`] holds what all checks need to know about the replica. Each check sees an input in its method `before`, and
 //! notes what the input permits or demands. The check then judges the replica's output in its method `after`.
 //!
-//! The checks have their own copies of the protocol's limits, so that a wrong limit in the replica does not pass.
+//! The checks judge what a replica says and stores. The simulator judges its timers, windows and resends by their outcomes:
+//! the time to recover, the bytes sent and the changes of the primary. Only a mistake that those outcomes hide has a rule here.
 
 /// Returns a violation of `$invariant` by the replica that `$facts` describes, unless `$condition` holds.
 macro_rules! ensure {
@@ -18,33 +19,25 @@ macro_rules! ensure {
 
 mod claims;
 mod commands;
-mod excuses;
 mod facts;
 mod fetching;
 mod handover;
 mod log;
-mod patience;
 mod reads;
 mod recovery;
 mod replay;
 mod retention;
 mod serving;
 
-use std::collections::BTreeSet;
-use std::time::Duration;
-
 use claims::Claims;
 use commands::Commands;
 use consensusctl_core::simulation::CheckResult;
 use consensusctl_core::{Input, Lsn, NodeId, SnapshotMeta, Time};
-use excuses::Excuses;
 use facts::Facts;
 use fetching::Fetching;
 use handover::Handover;
-use patience::Patience;
 use reads::Reads;
-pub(super) use serving::SLOTS_AT_ONCE;
-use serving::Serving;
+use serving::Demand;
 
 use crate::Pbft;
 use crate::message::Message;
@@ -64,13 +57,12 @@ pub(super) struct Shadow {
 #[derive(Debug, Default)]
 struct Checks {
     claims: Claims,
-    excuses: Excuses,
     reads: Reads,
     commands: Commands,
-    serving: Serving,
+    /// What the input of the current step asks for.
+    demand: Option<Demand>,
     fetching: Fetching,
     handover: Handover,
-    patience: Patience,
 }
 
 impl Shadow {
@@ -114,48 +106,32 @@ impl Shadow {
     }
 
     /// Notes the input that the replica is about to handle.
-    pub(super) fn before(
-        &mut self,
-        now: Time,
-        options: &Options,
-        read_timeout: Duration,
-        input: &Input<Message>,
-    ) {
+    pub(super) fn before(&mut self, now: Time, options: &Options, input: &Input<Message>) {
         let Self { facts, checks } = self;
-        facts.begin_step(now, options, read_timeout);
-        checks.excuses.before(facts, input);
+        facts.begin_step(now, options);
         checks.claims.before(facts, input);
         if facts.is_recovering && matches!(input, Input::Message { .. }) {
             return;
         }
         checks.reads.before(facts, input);
         checks.commands.before(facts, input);
-        checks.serving.before(facts, input);
-        checks.fetching.before(facts, input);
+        checks.demand = Demand::of(facts, input);
+        checks.fetching.before(input);
         checks.handover.before(facts, input);
-        checks.patience.before(input);
         facts.follow_input(input);
     }
 
     /// Judges the output with which the replica has answered its input.
-    pub(super) fn after(
-        &mut self,
-        protocol: &Pbft,
-        out: &Out,
-        adversaries: &BTreeSet<NodeId>,
-    ) -> CheckResult {
+    pub(super) fn after(&mut self, protocol: &Pbft, out: &Out) -> CheckResult {
         let Self { facts, checks } = self;
         let replica = protocol.replica();
         facts.follow_output(replica, out)?;
-        checks.excuses.after(facts, out, replica.request_timeout())?;
         checks.claims.after(facts, protocol)?;
         retention::check(facts, out)?;
-        retention::check_suspicions(facts, replica)?;
         checks.reads.after(facts, out)?;
         checks.commands.after(facts, out)?;
-        checks.serving.after(facts, out)?;
+        serving::check(facts, checks.demand.take(), out)?;
         checks.fetching.after(facts, out)?;
-        checks.handover.after(facts, replica.request_timeout())?;
-        checks.patience.after(facts, out, checks.handover.request_timeout(), adversaries)
+        checks.handover.after(facts, replica.request_timeout())
     }
 }

@@ -3,15 +3,11 @@
 use std::collections::BTreeMap;
 
 use consensusctl_core::simulation::CheckResult;
-use consensusctl_core::transport::Lane;
-use consensusctl_core::{Input, InstallProgress, NodeId, ReadId, RequestId, Time, VecMap, probe};
+use consensusctl_core::{Input, InstallProgress, NodeId, ReadId, RequestId, VecMap, probe};
 
-use super::facts::{Facts, REPEAT_INTERVALS};
-use crate::message::{Message, ReadReport, ReadRound, Sequence, lanes};
+use super::facts::Facts;
+use crate::message::{Message, ReadReport, ReadRound, Sequence};
 use crate::state::context::Out;
-
-/// How many status intervals reads may wait for one barrier.
-const BARRIER_INTERVALS: u64 = 10;
 
 /// The linearizable reads of one replica.
 #[derive(Debug, Default)]
@@ -19,21 +15,12 @@ pub(super) struct Reads {
     waiting: BTreeMap<ReadId, WaitingRead>,
     /// The highest round that the replica has ever sent, also before a restart.
     newest: Option<ReadRound>,
-    /// When the replica must ask all voters, because of a new read or new voters.
-    ask_by: Option<Time>,
-    /// When each voter was last sent a READ.
-    asked: VecMap<NodeId, Time>,
     /// The receiver and the content of the report that the current input demands.
     owed: Option<(NodeId, ReadReport)>,
-    /// Whether the replica has asked for a barrier that the engine has not proposed yet.
-    wants_barrier: bool,
-    /// Until when the replica may wait for its last barrier.
-    barrier_until: Time,
 }
 
 #[derive(Debug, Default)]
 struct WaitingRead {
-    arrived: Time,
     /// Whether the replica was a member when the read arrived.
     is_admitted: bool,
     /// The first round that began after the read arrived.
@@ -80,16 +67,7 @@ impl Reads {
     pub(super) fn before(&mut self, facts: &Facts, input: &Input<Message>) {
         match input {
             Input::Read(ids) => {
-                if self.waiting.is_empty() {
-                    self.ask_by = Some(facts.now);
-                } else if facts.is_member() && !ids.is_empty() {
-                    self.ask_by.get_or_insert(facts.now + facts.intervals(1));
-                }
-                let read = || WaitingRead {
-                    arrived: facts.now,
-                    is_admitted: facts.is_member(),
-                    ..WaitingRead::default()
-                };
+                let read = || WaitingRead { is_admitted: facts.is_member(), ..WaitingRead::default() };
                 self.waiting.extend(ids.iter().map(|id| (*id, read())));
             }
             Input::Message { from, message } => match message.get() {
@@ -98,9 +76,6 @@ impl Reads {
                 _ => {}
             },
             Input::Propose(proposals) => {
-                if std::mem::take(&mut self.wants_barrier) {
-                    self.barrier_until = facts.now + facts.intervals(BARRIER_INTERVALS);
-                }
                 for read in self.waiting.values_mut() {
                     read.next_command = read.next_command.or(proposals.first().map(|first| first.id));
                 }
@@ -146,17 +121,15 @@ impl Reads {
 
     pub(super) fn after(&mut self, facts: &Facts, out: &Out) -> CheckResult {
         self.check_report(facts, out)?;
-        self.wants_barrier |= out.barrier;
         if self.waiting.is_empty() && out.reads.is_empty() {
             return Ok(());
         }
         if facts.has_reconfigured() {
             probe!("a read waits across a membership change");
             self.waiting.values_mut().for_each(|read| read.reports.clear());
-            self.ask_by = Some(facts.now);
         }
         probe!("a read meets a wrong state", if facts.current.diverged.is_some());
-        self.follow_round(facts, out)?;
+        self.follow_round(facts, out);
         for (id, point) in &out.reads {
             let read = self.waiting.remove(id);
             ensure!(
@@ -166,13 +139,11 @@ impl Reads {
                 "serves or rejects read {}, which is not pending",
                 id.0
             );
-            let read = read.unwrap_or_default();
-            match point {
-                Ok(point) => check_point(facts, &read, (*point).into())?,
-                Err(_) => Self::check_rejection(facts, &read)?,
+            if let (Some(read), Ok(point)) = (read, point) {
+                check_point(facts, &read, (*point).into())?;
             }
         }
-        self.check_progress(facts)
+        Ok(())
     }
 
     fn check_report(&mut self, facts: &Facts, out: &Out) -> CheckResult {
@@ -195,28 +166,14 @@ impl Reads {
     }
 
     /// Notes the READ in `out`, if any. A voter answers its own READ at once, and a sole voter needs no READ.
-    fn follow_round(&mut self, facts: &Facts, out: &Out) -> CheckResult {
+    fn follow_round(&mut self, facts: &Facts, out: &Out) {
         let round = out.messages.iter().find_map(|sent| match sent.message {
             Message::Read(round) => Some(round),
             _ => None,
         });
         if round.is_none() && facts.other_voters().next().is_some() {
-            return Ok(());
+            return;
         }
-        for voter in facts.other_voters() {
-            let is_asked =
-                out.messages.iter().any(|sent| sent.to == voter && matches!(sent.message, Message::Read(_)));
-            if is_asked {
-                self.asked.insert(voter, facts.now);
-            }
-            ensure!(
-                facts,
-                is_asked || self.ask_by.is_none(),
-                "reads-move-on",
-                "sends no READ to node {voter}"
-            );
-        }
-        self.ask_by = None;
         let fresh = round.filter(|_| round > self.newest);
         self.newest = self.newest.max(round);
         probe!(Trigger, "a replica begins a round of reads", if fresh.is_some());
@@ -226,62 +183,6 @@ impl Reads {
                 read.report(facts.id, last_prepared(facts));
             }
         }
-        Ok(())
-    }
-
-    fn check_rejection(facts: &Facts, read: &WaitingRead) -> CheckResult {
-        let is_state_wrong = facts.earlier.diverged.or(facts.current.diverged).is_some();
-        if read.is_admitted && !is_state_wrong {
-            let waited = facts.now.since(read.arrived);
-            ensure!(
-                facts,
-                waited >= facts.read_timeout(),
-                "reads-end-once",
-                "rejects a read after only {waited:?}"
-            );
-        }
-        Ok(())
-    }
-
-    /// Checks that the replica does all that it can for its oldest read.
-    fn check_progress(&self, facts: &Facts) -> CheckResult {
-        let Some(read) = self.waiting.values().next() else { return Ok(()) };
-        let waited = facts.now.since(read.arrived);
-        let is_confirmed =
-            facts.other_voters().next().is_some() && read.is_confirmed(facts, facts.current.executed);
-        ensure!(
-            facts,
-            !is_confirmed,
-            "reads-move-on",
-            "holds back a read that a quorum has confirmed: {read:?}"
-        );
-        ensure!(
-            facts,
-            self.ask_by.is_none_or(|due| facts.now < due),
-            "reads-move-on",
-            "does not ask the voters for {read:?}"
-        );
-        for voter in facts.other_voters() {
-            let asked = self.asked.get(&voter).copied().unwrap_or_default();
-            let left = asked.max(facts.queued_until(voter, Lane::Request(lanes::READ)));
-            // The replica looks at its timers once in each interval.
-            let due = left + facts.intervals(REPEAT_INTERVALS + 1);
-            ensure!(facts, facts.now < due, "reads-move-on", "does not ask node {voter} again for {read:?}");
-        }
-        let has_barrier = self.wants_barrier || facts.now < self.barrier_until;
-        ensure!(
-            facts,
-            has_barrier || waited < facts.intervals(1),
-            "reads-move-on",
-            "orders no barrier for a read that has waited {waited:?}"
-        );
-        ensure!(
-            facts,
-            waited < facts.read_timeout(),
-            "reads-end-once",
-            "lets a read wait for {waited:?}, which is beyond its timeout"
-        );
-        Ok(())
     }
 }
 

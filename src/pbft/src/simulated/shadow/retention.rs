@@ -1,4 +1,4 @@
-//! Checks what a replica saves and releases: the records in its log, and the states and suspicions in its memory.
+//! Checks what a replica saves and releases: the records in its log, and the states in its memory.
 
 use std::time::Duration;
 
@@ -7,17 +7,12 @@ use consensusctl_core::{Lsn, Release, probe};
 
 use super::facts::{Facts, PeerReport};
 use crate::message::Sequence;
-use crate::replica::Replica;
 use crate::state::context::Out;
 
 /// How long after a peer's STATUS a replica must keep what the peer needs for a state transfer.
 const TRANSFER_PATIENCE: Duration = Duration::from_secs(3);
 /// How many bytes the log may grow before a replica may give up on a peer's state transfer.
 const TRANSFER_BYTES: usize = 64 << 20;
-/// The records that a replica keeps before its snapshot have at least the snapshot's size, divided by this number.
-const TAIL_DIVISOR: usize = 8;
-/// How long a replica may remember a sign of a faulty peer that does not occur again.
-const SUSPICION_LIFETIME: Duration = Duration::from_secs(30);
 
 /// Checks the requests to save and to release in `out`, and applies these requests to `facts`.
 pub(super) fn check(facts: &mut Facts, out: &Out) -> CheckResult {
@@ -41,17 +36,6 @@ pub(super) fn check(facts: &mut Facts, out: &Out) -> CheckResult {
     out.release.as_ref().map_or(Ok(()), |release| release_states(facts, release))
 }
 
-/// Checks at the start of each status interval that the replica has forgotten its old suspicions.
-pub(super) fn check_suspicions(facts: &Facts, replica: &Replica) -> CheckResult {
-    if facts.is_tick
-        && let Some(last) = replica.stalest_suspicion()
-    {
-        let age = facts.now.since(last);
-        ensure!(facts, age <= SUSPICION_LIFETIME, "suspicions-expire", "keeps a suspicion for {age:?}");
-    }
-    Ok(())
-}
-
 fn release_records(facts: &mut Facts, first: Lsn) -> CheckResult {
     for (subject, lsn) in &facts.log.written.lasting {
         ensure!(
@@ -61,10 +45,9 @@ fn release_records(facts: &mut Facts, first: Lsn) -> CheckResult {
             "releases record {lsn}, which is its newest record of {subject:?}"
         );
     }
-    let before_tail = before_tail(facts);
     let needed = facts.reports.values().filter_map(|report| needed_after(facts, report));
-    let last = needed.fold(before_tail, Sequence::min);
-    probe!("a log is kept for a replica that lags", if last < before_tail);
+    let last = needed.fold(facts.saved, Sequence::min);
+    probe!("a log is kept for a replica that lags", if last < facts.saved);
     probe!("a log is truncated during a view change", if facts.current.is_changing);
     probe!(Trigger, "a replica releases slots of its log", if last > facts.log.released);
     facts.log.release(last);
@@ -85,15 +68,6 @@ fn release_records(facts: &mut Facts, first: Lsn) -> CheckResult {
         );
     }
     Ok(())
-}
-
-/// The last slot before the log's *tail*: the slots that the replica keeps although its snapshot covers them.
-fn before_tail(facts: &Facts) -> Sequence {
-    let Some(saved) = facts.log.ends.get(&facts.saved) else { return facts.saved };
-    let tail = facts.options.keep_log_bytes.max(facts.snapshot_bytes / TAIL_DIVISOR);
-    let first =
-        facts.log.ends.range(..=facts.saved).find(|(_, end)| saved.bytes.saturating_sub(end.bytes) < tail);
-    first.map_or(facts.saved, |(at, _)| at.prev())
 }
 
 /// The slot after which the log must stay for a peer; `None` if the records after that slot are gone or too large.

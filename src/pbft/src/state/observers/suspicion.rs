@@ -220,11 +220,6 @@ impl Suspicions {
         self.observations.retain(|_, observation| now.since(observation.last) < OBSERVATION_LIFETIME);
     }
 
-    /// When the stalest of the kept observations last occurred.
-    pub(crate) fn stalest(&self) -> Option<Time> {
-        self.observations.values().map(|observation| observation.last).min()
-    }
-
     /// When any peer last showed `symptom`; `None` if no such observation is kept.
     pub(crate) fn last_observed(&self, symptom: Symptom) -> Option<Time> {
         let matching = self.observations.iter().filter(|((_, what), _)| *what == symptom);

@@ -44,9 +44,9 @@ fn late_votes_are_reported_with_their_times_once_they_continue_and_until_they_ex
     let why = "its votes arrive long after the decision; first 36.9 s ago, last 29.9 s ago";
     assert_eq!(suspicions.describe(&peers, ctx.now)[0].why, why);
     assert_eq!(suspicions.describe(&peers, at(38_000)), []);
-    for (now, stalest) in [(37_999, Some(at(8000))), (38_000, None)] {
+    for (now, last) in [(37_999, Some(at(8000))), (38_000, None)] {
         suspicions.judge_traffic(at(now), &[].into(), false);
-        assert_eq!(suspicions.stalest(), stalest);
+        assert_eq!(suspicions.last_observed(Symptom::LateVotes), last);
     }
 }
 

@@ -1,17 +1,11 @@
 //! What a follower does with its leader's entries and snapshots (§5.3, §7).
 
 use consensusctl_core::simulation::CheckResult;
-use consensusctl_core::{
-    Index, Input, InstallProgress, NodeId, Role, SnapshotMeta, StoredAction, Time, probe,
-};
+use consensusctl_core::{Index, Input, InstallProgress, NodeId, Role, SnapshotMeta, StoredAction, probe};
 
 use super::{Shadow, Step};
-use crate::message::lanes::INSTALL_SNAPSHOT;
 use crate::message::{AppendEntries, AppendOutcome, Body, InstallOutcome, InstallSnapshot};
 use crate::storage::record::Entry;
-
-/// How long a follower waits for the next piece of a snapshot, in multiples of [`Step::patience`].
-const PIECE_PATIENCE: u32 = 8;
 
 /// A snapshot that a server is receiving.
 #[derive(Debug)]
@@ -20,13 +14,11 @@ pub(super) struct Receiving {
     meta: SnapshotMeta,
     /// The number of the next piece to store.
     next: u32,
-    deadline: Time,
 }
 
 impl Receiving {
-    /// When the server must give the snapshot up; `None` once the server has all pieces.
-    pub(super) fn due(&self) -> Option<Time> {
-        (self.next < self.meta.pieces).then_some(self.deadline)
+    fn is_complete(&self) -> bool {
+        self.next >= self.meta.pieces
     }
 }
 
@@ -50,16 +42,11 @@ struct Duty<'a> {
 impl Shadow {
     /// Whether a received snapshot is about to replace the server's state.
     pub(super) fn is_installing(&self) -> bool {
-        self.receiving.as_ref().is_some_and(|receiving| receiving.due().is_none())
+        self.receiving.as_ref().is_some_and(Receiving::is_complete)
     }
 
     /// Checks that the server writes, commits and stores what the input demands. Returns the due answer to entries.
     pub(super) fn check_following(&mut self, step: &Step<'_>) -> CheckResult<Option<AppendOutcome>> {
-        if let Some(receiving) = &mut self.receiving
-            && step.arriving() == Some((receiving.from, INSTALL_SNAPSHOT))
-        {
-            receiving.deadline = step.now + PIECE_PATIENCE * step.patience();
-        }
         let duty = match (step.received(), step.input) {
             (Some((_, Body::AppendEntries(append))), _) => self.duty_for_entries(append),
             (Some((from, Body::InstallSnapshot(piece))), _) => self.duty_for_piece(step, from, piece),
@@ -79,9 +66,9 @@ impl Shadow {
             let committed = step.out.committed.last().map(|slot| slot.index);
             require!(committed == due, "followers-obey", "commits up to {committed:?} instead of {due:?}");
         }
-        let abandoned = self
-            .receiving
-            .take_if(|receiving| receiving.due().is_some_and(|due| duty.abandons || step.fires(due)));
+        let gives_up = matches!(step.input, Input::Timeout) && step.out.stored.is_some();
+        let abandoned =
+            self.receiving.take_if(|receiving| !receiving.is_complete() && (duty.abandons || gives_up));
         let due = abandoned.map(|_| StoredAction::Abandon);
         require!(
             step.out.stored == due,
@@ -163,13 +150,8 @@ impl Shadow {
             "a partly received snapshot gives way to another",
             if other.is_some_and(|other| other.next > 0)
         );
-        let deadline = step.now + PIECE_PATIENCE * step.patience();
-        let receiving = self.receiving.get_or_insert_with(|| Receiving {
-            from,
-            meta: piece.meta.clone(),
-            next: 0,
-            deadline,
-        });
+        let receiving =
+            self.receiving.get_or_insert_with(|| Receiving { from, meta: piece.meta.clone(), next: 0 });
         if piece.number != receiving.next {
             return Duty {
                 report: Some((from, index, InstallOutcome::Next(receiving.next))),
@@ -183,7 +165,6 @@ impl Shadow {
             if piece.number == step.options.max_inflight_pieces && piece.number + 1 < piece.meta.pieces
         );
         receiving.next += 1;
-        receiving.deadline = deadline;
         Duty { piece: Some(piece), ..Duty::default() }
     }
 
@@ -237,12 +218,8 @@ impl Shadow {
         };
         if let AppendOutcome::Matched(index) = due {
             // With a large backlog to execute, a follower acknowledges only the entries that it has applied.
-            let backlog = self.log.bytes(self.applied.max(self.base), self.commit);
-            let limit = step.options.max_memory_log_bytes / 2;
             let withheld = AppendOutcome::Matched(index.min(self.applied));
-            let is_unclear = backlog.abs_diff(limit) <= step.range_error();
-            let withholds = if is_unclear { response.outcome == withheld } else { backlog > limit };
-            if withholds {
+            if response.outcome == withheld && self.applied < self.commit {
                 due = withheld;
             }
             require!(

@@ -72,11 +72,6 @@ impl ShadowLog {
         self.slot(index).map(|slot| slot.lsn).filter(|lsn| *lsn != Lsn::ZERO)
     }
 
-    /// The last entry whose record is at most `lsn`.
-    pub(super) fn last_up_to_record(&self, lsn: Lsn) -> Index {
-        self.index_after(self.slots.partition_point(|slot| slot.lsn <= lsn))
-    }
-
     /// The last entry whose term is at most `term`.
     pub(super) fn last_up_to_term(&self, term: Term) -> Index {
         self.index_after(self.slots.partition_point(|slot| slot.entry.term <= term))
@@ -86,29 +81,6 @@ impl ShadowLog {
     pub(super) fn bytes(&self, after: Index, up_to: Index) -> usize {
         let end = |index| self.slots[..self.count(index)].last().map_or(0, |slot| slot.end);
         end(up_to).saturating_sub(end(after))
-    }
-
-    /// By how many bytes a server may overestimate the size of the entries after `index`. `None` if the entries before
-    /// `index` are unknown.
-    ///
-    /// The server assumes that all entries of an evicted run have the same size. The shadow does not know where the
-    /// runs begin, so it tries each run of up to `max_entries` entries around `index`.
-    pub(super) fn overestimate_after(&self, index: Index, max_entries: usize) -> Option<usize> {
-        let count = self.count(index);
-        if count < max_entries && self.origin > Index::ZERO {
-            return None;
-        }
-        let mut worst = 0;
-        for start in count.saturating_sub(max_entries)..count {
-            let before = self.index_after(start);
-            let exact = self.bytes(before, index);
-            for end in count..=self.slots.len().min(start + max_entries) {
-                let estimate = self.bytes(before, self.index_after(end)) * (count - start) / (end - start);
-                worst = worst.max(exact.saturating_sub(estimate));
-            }
-        }
-        // Each compaction within a run may round the estimate by one more byte.
-        Some(worst + max_entries)
     }
 
     /// The newest configuration, which is the configuration in effect.
@@ -160,41 +132,5 @@ impl ShadowLog {
 
     pub(super) fn on_durable(&mut self, lsn: Lsn) {
         self.durable += self.slots[self.durable..].iter().take_while(|slot| slot.lsn <= lsn).count();
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use consensusctl_core::simulation::Rng;
-    use consensusctl_core::{NodeId, Proposal, RequestId, WallTime};
-
-    use super::*;
-    use crate::Payload;
-    use crate::options::Options;
-    use crate::storage::log::Log;
-
-    #[test]
-    fn the_tolerance_covers_the_estimates_of_a_log_and_is_far_below_a_message() {
-        let options = Options { max_append_entries: 64, max_append_bytes: 8192, ..Options::default() };
-        let last = Index(200);
-        let mut rng = Rng::new(1, 0);
-        let mut shadow = ShadowLog::default();
-        let mut log = Log::default();
-        for counter in 1..=last.0 {
-            let id = RequestId { origin: NodeId(1), incarnation: 1, counter };
-            let command = vec![0_u8; rng.below(100) as usize].into();
-            let payload = Payload::Command(Proposal { id, time: WallTime(0), command });
-            let entry = Entry { index: Index(counter), term: Term::ZERO, payload };
-            shadow.put(Lsn(counter), &entry);
-            log.append(entry, Lsn(counter));
-        }
-        log.on_durable(Lsn(last.0));
-        log.evict(last, 0, &options);
-        for index in (0..=last.0).map(Index) {
-            let tolerance = shadow.overestimate_after(index, options.max_append_entries).unwrap();
-            assert!(log.bytes_between(index, last) <= shadow.bytes(index, last) + tolerance, "{index}");
-            assert!(tolerance < options.max_append_bytes / 4, "{index}: {tolerance}");
-            log.compact_to(index);
-        }
     }
 }

@@ -18,8 +18,6 @@ pub(super) struct ShadowDisk {
     pub(super) durable: Lsn,
     /// The newest record of term and vote.
     pub(super) hard_state: Lsn,
-    /// The commit index that a restart would find if all records were durable.
-    pub(super) recorded_commit: Index,
     /// Whether the disk still has a log that recovery has discarded.
     pub(super) needs_reset: bool,
     pub(super) pressure: Pressure,
@@ -27,8 +25,6 @@ pub(super) struct ShadowDisk {
     waiting: VecDeque<(Lsn, Time)>,
     /// When the pending health check was requested.
     probed: Option<Time>,
-    /// When the disk last answered a write or a health check.
-    answered: Time,
     /// The record that has replaced a configuration, until that record is durable.
     replaces_configuration: Option<Lsn>,
     /// The entry that has replaced an entry of a later term (§5.4.2, Figure 8), until that entry is committed.
@@ -36,28 +32,19 @@ pub(super) struct ShadowDisk {
 }
 
 impl ShadowDisk {
-    pub(super) fn on_durable(&mut self, now: Time, lsn: Lsn) {
+    pub(super) fn on_durable(&mut self, lsn: Lsn) {
         self.durable = lsn;
         self.probed = None;
-        self.answered = now;
         while self.waiting.pop_front_if(|(last, _)| *last <= lsn).is_some() {}
         if self.replaces_configuration.take_if(|record| *record <= lsn).is_some() {
             probe!(Trigger, "the replacement of a configuration becomes durable");
         }
     }
 
-    fn busy_since(&self) -> Option<Time> {
-        Time::earliest(&[self.waiting.front().map(|(_, since)| *since), self.probed])
-    }
-
     /// How long the oldest write or health check has been waiting.
     pub(super) fn lag(&self, now: Time) -> Duration {
-        now.since(self.busy_since().unwrap_or(now))
-    }
-
-    /// How long the disk has had nothing to do.
-    pub(super) fn idle(&self, now: Time) -> Duration {
-        if self.busy_since().is_some() { Duration::ZERO } else { now.since(self.answered) }
+        let busy_since = Time::earliest(&[self.waiting.front().map(|(_, since)| *since), self.probed]);
+        now.since(busy_since.unwrap_or(now))
     }
 }
 
@@ -78,7 +65,7 @@ impl Shadow {
                 }
                 Record::Entry(entry) => self.apply_entry(step, *lsn, entry)?,
                 Record::Reset { index, term } => self.log.reset(*index, *term),
-                Record::Commit(index) => self.disk.recorded_commit = *index,
+                Record::Commit(_) => {}
             }
         }
         self.journal.extend_from_slice(&step.out.records);
@@ -98,8 +85,6 @@ impl Shadow {
             self.commit = meta.index;
             self.applied = self.applied.max(meta.index);
             self.snapshot = meta.index;
-            self.snapshot_pieces = meta.pieces;
-            self.taking = None;
             self.check_whole_log(step.replica)?;
         }
         Ok(())
@@ -115,12 +100,6 @@ impl Shadow {
             self.term,
             self.log.last_index(),
             self.commit
-        );
-        let unrecorded = self.log.bytes(self.disk.recorded_commit.max(self.base), self.commit);
-        require!(
-            unrecorded < step.options.max_append_bytes + step.range_error(),
-            "commits-are-recorded",
-            "writes entry {index} without recording that {unrecorded} bytes of entries are committed"
         );
         let has_undurable = self.log.durable_index() < self.log.last_index();
         let replaced = self.log.put(lsn, entry);

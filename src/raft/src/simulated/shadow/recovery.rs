@@ -47,7 +47,6 @@ impl Shadow {
         *self = Self { id, data, bootstrap, journal, released, ..Self::default() };
         let (index, term) = snapshot.map_or((Index::ZERO, Term::ZERO), |meta| (meta.index, meta.epoch));
         self.snapshot = index;
-        self.snapshot_pieces = snapshot.map_or(0, |meta| meta.pieces);
         self.commit = index;
         self.replay_journal();
         if self.term < term {
@@ -69,7 +68,6 @@ impl Shadow {
         probe!("a server restarts during joint consensus", if self.log.configuration().is_joint());
         self.log.on_durable(disk.durable);
         self.disk.durable = disk.durable;
-        self.disk.recorded_commit = self.commit;
         self.applied = self.commit;
         self.base = replica.first_index().prev();
         self.election.deadline = Some(replica.server.election.deadline);

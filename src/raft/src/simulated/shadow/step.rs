@@ -2,20 +2,18 @@
 
 use std::time::Duration;
 
-use consensusctl_core::transport::{Lane, LinkEvent};
-use consensusctl_core::{Index, Input, NodeId, Pressure, Role, Time};
+use consensusctl_core::{Index, Input, NodeId, Role, Time};
 
-use crate::message::lanes::{APPEND_ENTRIES, INSTALL_SNAPSHOT};
 use crate::message::{Body, Message};
 use crate::options::Options;
-use crate::server::{Out, Raft};
+use crate::server::leader::Leader;
+use crate::server::{Out, Raft, RoleState};
 use crate::storage::record::{Entry, Record, Term};
 
 /// An input, with the clock and the settings of the server that handles the input.
 #[derive(Debug)]
 pub(crate) struct Stimulus {
     pub(crate) now: Time,
-    pub(crate) request_timeout: Duration,
     pub(crate) options: Options,
     pub(crate) input: Input<Message>,
 }
@@ -29,13 +27,11 @@ pub(super) struct Earlier {
     pub(super) last: Index,
     /// The index of the configuration in effect.
     pub(super) configuration: Index,
-    pub(super) pressure: Pressure,
 }
 
 /// One input of a server, with the server's output and its state before and after the input.
 pub(super) struct Step<'a> {
     pub(super) now: Time,
-    pub(super) request_timeout: Duration,
     pub(super) options: &'a Options,
     pub(super) input: &'a Input<Message>,
     pub(super) out: &'a Out,
@@ -52,13 +48,6 @@ impl Step<'_> {
         let Input::Message { from, message } = self.input else { return None };
         let Message { term, body } = message.get();
         (self.earlier.term..=self.replica.term()).contains(term).then_some((*from, body))
-    }
-
-    /// The sender and the number of the lane, if a server that does not lead gets a part of a leader's message.
-    pub(super) fn arriving(&self) -> Option<(NodeId, usize)> {
-        let Input::Link { peer, event: LinkEvent::Arriving { lane, .. } } = self.input else { return None };
-        let is_from_leader = matches!(lane, Lane::Request(APPEND_ENTRIES | INSTALL_SNAPSHOT));
-        (is_from_leader && self.earlier.role != Role::Leader).then_some((*peer, lane.number()))
     }
 
     /// The receiver and the content of each message that the server has created.
@@ -89,14 +78,12 @@ impl Step<'_> {
         self.out.records.iter().any(|(_, record)| matches!(record, Record::Reset { .. }))
     }
 
-    /// The next entry that the server intends to send to `peer`.
-    pub(super) fn next_index(&self, peer: NodeId) -> Option<Index> {
-        self.replica.progress().find(|(id, ..)| *id == peer).map(|(.., next)| next)
-    }
-
-    /// Whether a timer that was set for `due` fires in this step.
-    pub(super) fn fires(&self, due: Time) -> bool {
-        matches!(self.input, Input::Timeout) && self.now >= due
+    /// The state of the server as a leader, after the step.
+    pub(super) fn leader(&self) -> Option<&Leader> {
+        match &self.replica.state {
+            RoleState::Leader(leader) => Some(leader),
+            _ => None,
+        }
     }
 
     /// Whether the disk is so slow that the server may drop its messages.
@@ -104,32 +91,8 @@ impl Step<'_> {
         self.disk_lag >= self.shortest_timeout()
     }
 
-    /// Whether the disk is so slow that the server must not lead.
-    pub(super) fn has_stalled_disk(&self) -> bool {
-        self.disk_lag >= self.longest_timeout()
-    }
-
-    /// Until when the server must blame no peer, if a timer that was set for `due` fires late in this step.
-    pub(super) fn grace(&self, due: Time) -> Option<Time> {
-        let is_late = self.fires(due) && self.now > due + self.heartbeat_interval();
-        is_late.then(|| self.now + self.now.since(due).min(self.shortest_timeout()))
-    }
-
-    pub(super) fn heartbeat_interval(&self) -> Duration {
-        Duration::from_millis(self.options.heartbeat_interval_ms)
-    }
-
     pub(super) fn shortest_timeout(&self) -> Duration {
         Duration::from_millis(self.options.election_timeout_min_ms)
-    }
-
-    pub(super) fn longest_timeout(&self) -> Duration {
-        Duration::from_millis(self.options.election_timeout_max_ms)
-    }
-
-    /// How long a request at least stays unanswered before it is repeated.
-    pub(super) fn patience(&self) -> Duration {
-        2 * self.longest_timeout()
     }
 
     /// By how many bytes the server may misjudge the position of an evicted entry.
@@ -137,10 +100,5 @@ impl Step<'_> {
     /// The server interpolates within a run of entries, and a run of several entries fits into one message.
     pub(super) fn size_error(&self) -> usize {
         if self.options.max_append_entries == 1 { 0 } else { self.options.max_append_bytes }
-    }
-
-    /// By how many bytes the server may misjudge the size of a range of entries, of which both ends may be evicted.
-    pub(super) fn range_error(&self) -> usize {
-        2 * self.size_error()
     }
 }
