@@ -15,7 +15,7 @@ const TABLE_FILE: &str = "tests/cli/unsimulated.md";
 const DRIVERS: [&str; 4] = ["node", "net", "server", "client"];
 
 /// The crates whose decisions both the drivers and the simulator carry out.
-const SHARED: [&str; 4] = ["coordination", "engine", "kv", "wal"];
+const SHARED: [&str; 3] = ["engine", "kv", "wal"];
 
 /// The keywords that precede the name of an item.
 const KEYWORDS: [&str; 7] = ["struct", "enum", "trait", "type", "fn", "const", "static"];

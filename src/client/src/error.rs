@@ -1,6 +1,6 @@
 //! The errors of a client.
 
-use consensusctl_coordination::QuorumError;
+use consensusctl_engine::QuorumError;
 use std::fmt;
 
 use consensusctl_core::RejectReason;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use consensusctl_coordination::{QueueCall, QueueReply, QueueStep, WaitQueue};
 use consensusctl_kv::{KeyRange, KvError};
+use consensusctl_kv::{QueueCall, QueueReply, QueueStep, WaitQueue};
 use tokio::time::{sleep, timeout};
 
 use crate::error::THIS_CLIENT;

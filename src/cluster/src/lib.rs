@@ -92,7 +92,7 @@ pub use backup::first_starts::FirstStarts;
 pub use backup::intent::RestoreIntent;
 pub use backup::{RestoreTarget, read_backup, read_unverified_backup, restore, salvage};
 pub use connector::Connector;
-pub use consensusctl_coordination::DesiredMembers;
+pub use consensusctl_engine::DesiredMembers;
 pub use consensusctl_scenario::{
     AttackSpec, DiskFault, Fault, KillSignal, LinkEffect, LinkFault, Partition, Target,
 };

@@ -6,11 +6,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use consensusctl_coordination::{ClientHost as _, QuorumCalls};
 use consensusctl_core::{
     ClientSetup, Configuration, Decode as _, Encode as _, FaultModel, Time, TrustedCheckpoint,
     VotingClient as _,
 };
+use consensusctl_engine::{ClientHost as _, QuorumCalls};
 use consensusctl_net::tls::ClientTls;
 use consensusctl_net::transport::{ClientLinkSetup, ClientLinks, Connector, inbox};
 use consensusctl_net::voting::{

@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
-use consensusctl_coordination::QuorumError;
+use consensusctl_engine::QuorumError;
 use consensusctl_node::NodeError;
 
 /// Why a command or a query has no reply. Each variant says whether a command has taken effect.

@@ -71,6 +71,21 @@
 //! The engine is generic over the [`Protocol`](consensusctl_core::Protocol) and the
 //! [`StateMachine`](consensusctl_core::StateMachine). It applies each request at most once ([`apply_slot`]).
 //!
+//! # Decisions around the replica
+//!
+//! Links, voting clients and the operator pass the time and each event to one of these types, and carry out the actions that
+//! it returns. The simulator calls the same types.
+//!
+//! | type | decides |
+//! |---|---|
+//! | [`QuorumCalls`], [`Incarnations`] | what a client with a key sends, in which incarnation, and which members it trusts |
+//! | [`AssembledNode`] | how a node starts, from its disk and its settings |
+//! | [`Founding`] | whether an empty node may found a cluster, and an older copy go on |
+//! | [`AddressBook`], [`MemberTracker`], [`Removals`] | whom a node calls, whom it cuts off, and when it ends because it was removed |
+//! | [`Handshake`], [`Markers`], [`MarkerKeeper`], [`Commits`] | whom a node accepts, and whether its own data is an older copy |
+//! | [`DesiredMembers`], [`RequestedChange`] | under crash faults, which membership change the operator requests, and when it is complete |
+//! | [`MemberSearch`], [`CurrentMembers`] | under BFT, whom the operator takes for the members, and which change to sign |
+//!
 //! # Invariants
 //!
 //! 1. No message leaves before the log is durable up to its `after` (checked where messages are released).
@@ -88,14 +103,17 @@ mod consistency;
 mod dedup;
 mod executor;
 mod leaderless;
+mod links;
 mod logger;
 mod loops;
+mod membership;
 mod recovery;
 mod salvage;
 mod sequencer;
 mod snapshot_store;
 mod unknown_commands;
 mod verify;
+mod voting;
 
 pub use attestation::Attestation;
 pub use backup::{
@@ -105,18 +123,33 @@ pub use backup::{
 pub use consistency::{CHECK_INTERVAL, ConsistencyChecker, ReplayError, Results, Round, SampleRequest};
 pub use dedup::{ApplyResult, apply_slot};
 pub use executor::{Executed, Executor, ExecutorWork, Installed, Query};
+pub use links::address_book::AddressBook;
+pub use links::assembly::{AssembledNode, AssemblyError, HostSetup, Peering, assemble};
+pub use links::founding::{FoundersChanged, Founding, Launch, Objection};
+pub use links::handshake::{Greeting, Handshake, HandshakeError, HandshakeSetup};
+pub use links::marker_keeper::MarkerKeeper;
+pub use links::markers::{Commits, Markers};
+pub use links::member_tracker::{LinkChanges, MemberTracker};
+pub use links::removals::Removals;
 pub use logger::{LogWork, Logged, Logger, RecordReader};
 pub use loops::apply::{ApplyLoop, ApplyOutput};
 pub use loops::calls::{ClientCall, ReplyChannel, RequestIds};
 pub use loops::core::{CoreInput, CoreLoop, CoreOutput};
 pub use loops::log::{LogJob, LogLoop, SegmentJob, SegmentLoop};
 pub use loops::snapshots::{SnapshotLoop, SnapshotOutput};
+pub use membership::desired::{DesiredMembers, InvalidEdit};
+pub use membership::requested_change::{RequestStep, RequestedChange};
+pub use membership::signed_change::{
+    ChangeStep, CurrentMembers, ListedNodes, MemberSearch, NodeClaim, vouched,
+};
 pub use recovery::{EngineConfig, OpenError, Opened, Recovery, open};
 pub use salvage::{Execute, Remnant, Salvage, SalvageReport, Survivor, salvage, salvage_with};
 pub use sequencer::{Effects, Event, Sequencer, StepObserver};
 pub use snapshot_store::{KeptState, SnapshotResult, SnapshotStore, SnapshotWork};
 pub use unknown_commands::{UndecodableSlot, check_slot};
 pub use verify::verify_contents;
+pub use voting::calls::{ClientHost, QuorumCalls, QuorumError, QuorumOutput, Witnesses};
+pub use voting::incarnations::Incarnations;
 
 #[cfg(test)]
 mod tests;

@@ -71,6 +71,25 @@
 //! member asks for. The store authenticates and authorizes each command at execution, before looking at the command's
 //! session. A session belongs to the user who opened it. See also [`Token`].
 //!
+//! # Decisions around the store
+//!
+//! Clients and a node's tasks pass the time and each event to one of these types, and carry out the actions that it returns.
+//! The simulator calls the same types.
+//!
+//! | type | decides |
+//! |---|---|
+//! | [`Attempts`] | whether a client repeats a call, when and where, and what it knows about the outcome |
+//! | [`SequenceNumbers`] | which numbers of a session a client may use |
+//! | [`WaitQueue`], [`QueueCall`] | who holds a lock or wins an election, and what a cancelled call undoes |
+//! | [`Freshness`], [`WatchAccess`] | which state may decide what a caller can do, and when a stream is checked again |
+//! | [`Restoration`] | with which state and revision a restored cluster begins |
+//! | [`PagedRead`] | how the pages of a large range are read, and which failed page is read again |
+//! | [`WatchLoop`] | when a stream of watches sends, waits, advances and ends |
+//! | [`LeaseKeeper`] | when a member votes to end a lease |
+//! | [`LeaseTimePoll`] | how much time a lease has left |
+//! | [`Maintainer`] | when a member votes on compactions, the quota, disk space and the time |
+//! | [`ReadAgreement`], [`WatchAgreement`] | which ranges and changes such a client accepts |
+//!
 //! # Invariants
 //!
 //! 1. Slots are executed in order, each once. [`Store::applied`] is the last one.
@@ -106,13 +125,16 @@
 mod apply;
 mod auth;
 mod budget;
+mod client;
 mod codec;
 mod config;
 mod hash;
+mod locks;
 mod machine;
 mod maintenance;
 mod model;
 mod mvcc;
+mod paged_read;
 mod pages;
 mod session;
 mod snapshot;
@@ -122,19 +144,31 @@ mod watch;
 mod work;
 
 pub use auth::{Auth, UserAccount};
+pub use client::attempts::{AfterFailure, AttemptFailure, Attempts, Retry, next_endpoint};
+pub use client::range_agreement::{ReadAgreement, ReadStep, ReadSummary, opening_read};
+pub use client::sequence_numbers::SequenceNumbers;
+pub use client::watch_agreement::{ReportEnd, WatchAgreement, WatchProgress};
 pub use codec::MAX_TXN_DEPTH;
 pub use config::{COMPACTION_STEP, StoreConfig};
+pub use locks::queue_call::{QueueCall, QueueReply, QueueStep, Withdrawal};
+pub use locks::wait_queue::{WaitQueue, Wakeup};
 pub use maintenance::auto_compaction::HistoryLimits;
 pub use maintenance::expiry::Expiry;
+pub use maintenance::keepers::{
+    CHECK_INTERVAL, Leadership, LeaseKeeper, Maintainer, MaintenanceStep, MemberConditions, StoreLimits,
+};
+pub use maintenance::lease_time::LeaseTimePoll;
 pub use maintenance::space::DiskSpace;
 pub use maintenance::voter::{MaintenanceVoter, WantedQuota};
 pub use maintenance::votes::Vote;
 pub use model::Model;
 pub use model::generator::Generator;
 pub use mvcc::lease::{Leases, MAX_LEASE_TTL, MIN_LEASE_TTL, Renewal};
+pub use paged_read::{AfterPageError, PagedRead};
 pub use pages::Pages;
 pub use session::{MAX_SESSIONS, SESSION_REPLY_BYTES, SESSION_WINDOW};
 pub use snapshot::portable::{BuildError, StoreBuilder, StoredWrite, StoredWrites};
+pub use snapshot::restoration::Restoration;
 pub use snapshot::restore::SnapshotCheck;
 pub use snapshot::version_0_2;
 pub use store::Store;
@@ -151,11 +185,13 @@ pub use types::response::*;
 pub use types::settings::{Setting, SettingChange, Settings};
 pub use types::token::{Delegation, TOKEN_LIFETIME, Token};
 pub use types::validate::{Limits, validate};
+pub use watch::access::{Freshness, WatchAccess, WatchCheck};
 pub use watch::event_buffer::{EventBuffer, Update};
 pub use watch::feed::ChangeFeed;
 pub use watch::response::{CatchUpRead, WatchError, WatchRequest, WatchResponse, WatchResponseKind};
 pub use watch::stream::{WATCH_RESPONSE_BYTES, WatchLimits, Watches};
 pub use watch::subscribers::{QuietRevisions, SubscriberId, Subscribers};
+pub use watch::watch_loop::{WatchLoop, WatchStep};
 pub use work::{MAX_RENEWALS, SCAN_UNITS, UNCOUNTED, count_request, expensive_work, returned_values};
 
 #[cfg(test)]

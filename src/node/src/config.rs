@@ -5,12 +5,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use consensusctl_coordination::Launch;
 use consensusctl_core::transport::Subject;
 use consensusctl_core::{
     Attack, Configuration, DataId, FaultModel, Keys, NodeId, Protocol, Scheme, SecretKey, StateMachine,
     TrustedCheckpoint,
 };
+use consensusctl_engine::Launch;
 use consensusctl_net::tls::{CertificateAuthority, ClientPolicy, Credentials};
 use consensusctl_net::transport::Rule;
 use consensusctl_telemetry::{Advertised, Version, WireVersions};

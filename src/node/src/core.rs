@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use consensusctl_coordination::MemberTracker;
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{
     Attack, FaultModel, Index, Input, LostCommit, Message as _, NodeId, Pressure, Protocol, RejectReason,
@@ -14,7 +13,7 @@ use consensusctl_core::{
 };
 use consensusctl_engine::{
     CHECK_INTERVAL, ClientCall, CoreInput, CoreLoop, CoreOutput, Effects, Event, ExecutorWork, LogJob,
-    ReplyChannel as _, Round, SegmentJob, Sequencer,
+    MemberTracker, ReplyChannel as _, Round, SegmentJob, Sequencer,
 };
 use consensusctl_net::transport::{Gate, Inbox, InboxSender, LinkEvents, Links, Received};
 use consensusctl_telemetry::scene::{LogView, NodeInspection, Sample};
@@ -92,7 +91,7 @@ pub(crate) struct Core<P: Wire, M: StateMachine> {
     pub(crate) lost: Option<Index>,
     pub(crate) quarantine: Arc<Quarantine>,
     pub(crate) consistency: Arc<Consistency>,
-    /// Whether the node is a sole voter that [must not run](consensusctl_coordination::Founding::may_run) its protocol yet.
+    /// Whether the node is a sole voter that [must not run](consensusctl_engine::Founding::may_run) its protocol yet.
     pub(crate) awaits_proof: bool,
     /// When the last round of the consistency check began.
     pub(crate) checked: Time,

@@ -1,7 +1,7 @@
 //! [`NodeFailure`]: why a node stops by itself.
 
-use consensusctl_coordination::Objection;
 use consensusctl_core::NodeId;
+use consensusctl_engine::Objection;
 
 /// Why a node stopped by itself.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

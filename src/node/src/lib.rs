@@ -87,7 +87,7 @@ const MESSAGES: &str = "consensusctl::messages";
 const STORAGE: &str = "consensusctl::storage";
 
 pub use config::{DEFAULT_REQUEST_TIMEOUT, Member, NodeConfig, new_data_id, version};
-pub use consensusctl_coordination::{Launch, Objection};
+pub use consensusctl_engine::{Launch, Objection};
 pub use failure::NodeFailure;
 pub use handle::Handle;
 pub use reply::{NodeError, NodeReply};

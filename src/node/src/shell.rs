@@ -5,14 +5,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 
-use consensusctl_coordination::{
-    AssembledNode, AssemblyError, FoundersChanged, HostSetup, Peering, assemble,
-};
 use consensusctl_core::machine::{Observer, PIECE_BYTES};
 use consensusctl_core::text::counted;
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{CommitHistory, FaultModel, Index, NodeId, StateMachine};
-use consensusctl_engine::{CoreLoop, Effects, EngineConfig, OpenError, Opened};
+use consensusctl_engine::{
+    AssembledNode, AssemblyError, CoreLoop, Effects, EngineConfig, FoundersChanged, HostSetup, OpenError,
+    Opened, Peering, assemble,
+};
 use consensusctl_net::tls::{ClientPolicy, MemberProof};
 use consensusctl_net::transport::{
     self, Acceptor, BadAddress, Gate, InboxSender, LinkFaults, LinkSetup, Links, SharedHandshake,

@@ -96,6 +96,7 @@ mod admin;
 mod admission;
 mod api;
 mod assembly;
+mod availability;
 mod etcd;
 pub mod etcd_snapshot;
 #[doc(hidden)]
@@ -114,7 +115,7 @@ pub use admission::connection_slots::{call_memory, limit_call_memory, wait_for_c
 pub use api::settings::ApiSettings;
 pub use api::version::VERSION as ETCD_VERSION;
 pub use assembly::{Listeners, PortKind, serve, serve_gateway};
-pub use consensusctl_coordination::StoreLimits;
+pub use consensusctl_kv::StoreLimits;
 pub use node::membership::{ClusterMembers, ask_for_members};
 pub use node::{EtcdMode, Handle, LocalSettings, Node, version};
 pub use observe::activity::DEFAULT_SLOW_REQUEST;

@@ -233,7 +233,7 @@ pub(crate) fn probes<P: Simulated, W: Workload>() -> Vec<&'static Probe> {
     let crate_of = |name: &'static str| name.split("::").next().unwrap_or(name);
     let owners = [type_name::<P>(), type_name::<W::Machine>(), "consensusctl_engine", "consensusctl_wal"]
         .map(crate_of);
-    let is_run = |probe: &&Probe| owners.contains(&probe.owner) || W::CRATES.contains(&probe.owner);
+    let is_run = |probe: &&Probe| owners.contains(&probe.owner);
     let of_others = if P::FAULT_MODEL == FaultModel::Crash { ProbeKind::Bft } else { ProbeKind::Cft };
     let mut probes: Vec<_> = Probe::all().filter(is_run).filter(|probe| probe.kind != of_others).collect();
     probes.sort();

@@ -12,11 +12,10 @@ use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use consensusctl_client::proto::pb::etcdserverpb::SnapshotRequest;
 use consensusctl_client::proto::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use consensusctl_client::proto::pb::session::SummarizeResponse;
-use consensusctl_coordination::ReadSummary;
 use consensusctl_core::{Encode as _, NodeId};
 use consensusctl_kv::{
     Alarm, AlarmKind, AlarmOp, AuthOp, BACKUP_ROLE, CompactionRequest, DeleteRangeRequest, KeyRange, KvError,
-    LeaseOp, Op, PutRequest, RangeRequest, TxnOp, TxnRequest,
+    LeaseOp, Op, PutRequest, RangeRequest, ReadSummary, TxnOp, TxnRequest,
 };
 use futures_util::future::join_all;
 use prost_reflect::{DescriptorPool, DynamicMessage, MethodDescriptor};

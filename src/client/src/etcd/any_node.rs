@@ -3,12 +3,11 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use consensusctl_coordination::Retry;
 use consensusctl_core::{Decode, DecodeError, Encode, NodeId};
 use consensusctl_kv::{
     Command, CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, KvError,
     MAX_RESULT_BYTES, Op, OpenSessionResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, Reply,
-    Response, SessionTag, TxnRequest, TxnResponse,
+    Response, Retry, SessionTag, TxnRequest, TxnResponse,
 };
 use futures_util::future::{BoxFuture, TryFutureExt};
 use tokio::sync::Mutex;

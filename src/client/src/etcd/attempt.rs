@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
-use consensusctl_coordination::{AfterFailure, AttemptFailure, Attempts, Retry, next_endpoint};
 use consensusctl_core::{NodeId, Time};
+use consensusctl_kv::{AfterFailure, AttemptFailure, Attempts, Retry, next_endpoint};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::{Code, Response, Status};
 

@@ -3,9 +3,8 @@
 //! A batch is sent once. Commands that the batch leaves open are then retried one by one, with the usual rules. So this
 //! also works with servers that do not know batches, such as etcd.
 
-use consensusctl_coordination::Retry;
 use consensusctl_core::{Decode as _, Encode as _};
-use consensusctl_kv::{Command, KvError, Op, Reply};
+use consensusctl_kv::{Command, KvError, Op, Reply, Retry};
 use futures_util::future::join_all;
 use tokio::time::Instant;
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use consensusctl_coordination::Retry;
+use consensusctl_kv::Retry;
 use consensusctl_kv::{LeaseInfo, LeaseOp, LeaseResponse, LeaseResult, Op, Renewal, SessionTag};
 use futures_util::future::BoxFuture;
 use tokio::task::JoinSet;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use consensusctl_coordination::AttemptFailure;
+use consensusctl_kv::AttemptFailure;
 use consensusctl_kv::{
     Change, Changes, CompactionRequest, CompactionResponse, KeyRange, PutRequest, PutResponse, RangeRequest,
     RangeResponse, TxnRequest, TxnResponse, WatchRequest,

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use consensusctl_coordination::SequenceNumbers;
+use consensusctl_kv::SequenceNumbers;
 use consensusctl_kv::{SESSION_WINDOW, SessionTag};
 use tokio::sync::Notify;
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use consensusctl_coordination::Witnesses;
 use consensusctl_core::{Distrust, Index, Keys, Member, NodeId, PublicKey};
+use consensusctl_engine::Witnesses;
 use consensusctl_net::voting::Refresh;
 use rand::seq::SliceRandom as _;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -41,7 +41,7 @@ pub(super) struct MemberSet {
     /// How many replicas must agree.
     pub(super) votes: usize,
     /// The log index of this configuration, once the client has [verified
-    /// it](consensusctl_coordination::QuorumCalls::witnesses).
+    /// it](consensusctl_engine::QuorumCalls::witnesses).
     ///
     /// `Ok(None)` until then, and an error if the client distrusts the configuration.
     proven: Result<Option<Index>, Distrust>,

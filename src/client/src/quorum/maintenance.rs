@@ -6,9 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use consensusctl_coordination::{AttemptFailure, Retry};
 use consensusctl_core::NodeId;
-use consensusctl_kv::RangeRequest;
+use consensusctl_kv::{AttemptFailure, RangeRequest, Retry};
 use consensusctl_net::tls::Revocations;
 use futures_util::stream::{FuturesUnordered, Stream, StreamExt as _};
 use tokio::time::{sleep, sleep_until, timeout};

@@ -24,13 +24,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use consensusctl_coordination::{ClientHost as _, QuorumCalls, QuorumError, ReadAgreement, opening_read};
 use consensusctl_core::transport::{MAX_MESSAGE_BYTES, QueueLimits, Wire};
 use consensusctl_core::{
     ClientSetup, Configuration, Decode, Encode, Keys, NodeId, Protocol, RejectReason, StateMachine as _,
     Time, VotingClient,
 };
-use consensusctl_kv::{Command, KvError, Limits, Op, Payload, RangeRequest, Renewal, Reply, Store, validate};
+use consensusctl_engine::{ClientHost as _, QuorumCalls, QuorumError};
+use consensusctl_kv::{
+    Command, KvError, Limits, Op, Payload, RangeRequest, ReadAgreement, Renewal, Reply, Store, opening_read,
+    validate,
+};
 use consensusctl_net::transport::{ClientLinkSetup, ClientLinks, Inbox, inbox_within};
 pub use consensusctl_net::voting::CheckpointStore;
 use consensusctl_net::voting::{self, INBOX_CAPACITY, MAX_CALLS, Replicas, ThisProcess, drive};

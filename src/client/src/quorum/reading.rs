@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use consensusctl_coordination::{ReadAgreement, ReadStep, ReadSummary};
 use consensusctl_core::{Decode as _, Encode as _, Signature};
-use consensusctl_kv::{RangeRequest, Reply};
+use consensusctl_kv::{RangeRequest, ReadAgreement, ReadStep, ReadSummary, Reply};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Request;

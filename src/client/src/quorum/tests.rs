@@ -5,10 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use consensusctl_coordination::ReadSummary;
 use consensusctl_core::testing::{Toy, ToyMessage};
 use consensusctl_core::{Distrust, Scheme, SecretKey, TrustedCheckpoint};
-use consensusctl_kv::{PutRequest, PutResponse, RangeRequest, RangeResponse};
+use consensusctl_kv::{PutRequest, PutResponse, RangeRequest, RangeResponse, ReadSummary};
 use consensusctl_net::transport::{InboxSender, Received, inbox};
 use consensusctl_telemetry::MessageId;
 use tokio::net::TcpListener;

@@ -1,6 +1,6 @@
 //! Logs in to etcd itself, and reads its users and roles. etcd has only the standard `Auth` service.
 
-use consensusctl_coordination::Retry;
+use consensusctl_kv::Retry;
 use consensusctl_kv::{AuthOp, KvError, ROOT};
 use tonic::{Response, Status};
 

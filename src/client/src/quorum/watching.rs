@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::task::Poll;
 
-use consensusctl_coordination::{ReportEnd, WatchAgreement, WatchProgress};
 use consensusctl_kv::Compacted;
+use consensusctl_kv::{ReportEnd, WatchAgreement, WatchProgress};
 use tokio::sync::mpsc;
 
 use crate::Error;

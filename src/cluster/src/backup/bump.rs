@@ -3,7 +3,7 @@
 //! These are the options of the command line. [`Restoration`] decides.
 
 use clap::Args;
-use consensusctl_coordination::Restoration;
+use consensusctl_kv::Restoration;
 use serde::{Deserialize, Serialize};
 
 const DAY_MS: u64 = 86_400_000;

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use consensusctl_coordination::{DesiredMembers, InvalidEdit};
 use consensusctl_core::text::joined;
 use consensusctl_core::{MembershipRequest, NodeId};
+use consensusctl_engine::{DesiredMembers, InvalidEdit};
 use consensusctl_telemetry::ConfigurationReport;
 use serde::{Deserialize, Serialize};
 

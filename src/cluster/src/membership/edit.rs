@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use consensusctl_coordination::DesiredMembers;
 use consensusctl_core::{MemberRole, NodeId};
+use consensusctl_engine::DesiredMembers;
 use consensusctl_telemetry::ConfigurationReport;
 use serde::{Deserialize, Serialize};
 

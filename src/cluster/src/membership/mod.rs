@@ -15,8 +15,8 @@ use std::time::Duration;
 use catch_up::CatchUpEstimator;
 use consensusctl_client::Error as ClientError;
 use consensusctl_client::proto::Reason;
-use consensusctl_coordination::{DesiredMembers, RequestStep, RequestedChange};
 use consensusctl_core::{Index, MemberRole, MembershipRequest, NodeId};
+use consensusctl_engine::{DesiredMembers, RequestStep, RequestedChange};
 use consensusctl_telemetry::{ConfigurationReport, Standing};
 use tokio::time::Instant;
 

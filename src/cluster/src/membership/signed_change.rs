@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use consensusctl_client::{Consistency, Error as ClientError, Options};
-use consensusctl_coordination::{ChangeStep, CurrentMembers, DesiredMembers, ListedNodes};
 use consensusctl_core::{Index, MembershipChange, NodeId, PublicKey, SecretKey};
+use consensusctl_engine::{ChangeStep, CurrentMembers, DesiredMembers, ListedNodes};
 use consensusctl_kv::{RangeRequest, RangeResponse};
 use tokio::time::Instant;
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use consensusctl_coordination::{CurrentMembers, MemberSearch, NodeClaim};
 use consensusctl_core::{Index, NodeId};
+use consensusctl_engine::{CurrentMembers, MemberSearch, NodeClaim};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 
 use crate::config::ClusterConfig;

@@ -7,11 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use consensusctl_coordination::{
-    ChangeStep, CurrentMembers, DesiredMembers, ListedNodes, RequestStep, RequestedChange,
-};
 use consensusctl_core::text::joined;
 use consensusctl_core::{Configuration, FaultModel, MembershipChange, NodeId, PublicKey};
+use consensusctl_engine::{
+    ChangeStep, CurrentMembers, DesiredMembers, ListedNodes, RequestStep, RequestedChange,
+};
 use consensusctl_telemetry::ConfigurationReport;
 use tokio::time::{Instant, sleep};
 

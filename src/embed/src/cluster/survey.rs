@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use consensusctl_coordination::{CurrentMembers, MemberSearch, NodeClaim};
 use consensusctl_core::transport::Subject;
 use consensusctl_core::{ByzantineFaults as _, Configuration, Decode as _, Index, NodeId, TrustedCluster};
+use consensusctl_engine::{CurrentMembers, MemberSearch, NodeClaim};
 use consensusctl_net::transport::MAX_MESSAGE_BYTES;
 use consensusctl_pbft::Pbft;
 use futures_util::future::join_all;

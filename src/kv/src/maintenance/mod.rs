@@ -3,6 +3,8 @@
 pub(crate) mod alarm;
 pub(crate) mod auto_compaction;
 pub(crate) mod expiry;
+pub(crate) mod keepers;
+pub(crate) mod lease_time;
 pub(crate) mod quota;
 pub(crate) mod space;
 pub(crate) mod voter;

@@ -38,6 +38,7 @@
 mod bootstrap;
 mod layout;
 pub(crate) mod portable;
+pub(crate) mod restoration;
 pub(crate) mod restore;
 pub mod version_0_2;
 

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use consensusctl_coordination::AddressBook;
 use consensusctl_core::transport::{Identity, Subject, Wire};
 use consensusctl_core::{Configuration, Keys, NodeId};
+use consensusctl_engine::AddressBook;
 use consensusctl_telemetry::{Advertised, Histogram, LinkCounters, LinkReport, Recorder};
 use tokio::sync::watch;
 use tonic::service::Routes;

@@ -5,9 +5,9 @@ use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use consensusctl_coordination::{ClientHost, Incarnations, QuorumCalls, QuorumError, Witnesses};
 use consensusctl_core::text::counted;
 use consensusctl_core::{Configuration, Distrust, NodeId, Protocol, Time, WallTime};
+use consensusctl_engine::{ClientHost, Incarnations, QuorumCalls, QuorumError, Witnesses};
 use tokio::sync::oneshot;
 
 use super::checkpoints::CheckpointStore;

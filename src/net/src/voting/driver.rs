@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use consensusctl_coordination::{QuorumError, Witnesses};
 use consensusctl_core::{Configuration, Distrust, NodeId, Protocol, Time};
+use consensusctl_engine::{QuorumError, Witnesses};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
 

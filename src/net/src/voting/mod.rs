@@ -8,7 +8,7 @@
 //! One task, [`drive`], owns the sans-I/O client, its links and its timer, so no locks are needed. All calls that are in
 //! the queue when the task reads it form one batch. Commands and answers are bytes, so the task serves any state machine.
 //!
-//! [`QuorumCalls`](consensusctl_coordination::QuorumCalls) decides what is sent, and how each call ends.
+//! [`QuorumCalls`](consensusctl_engine::QuorumCalls) decides what is sent, and how each call ends.
 
 mod calls;
 mod checkpoints;

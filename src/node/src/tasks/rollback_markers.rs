@@ -6,8 +6,8 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use consensusctl_coordination::{Commits, Handshake, Launch, MarkerKeeper, Markers};
 use consensusctl_core::{Lsn, NodeId, StateMachine};
+use consensusctl_engine::{Commits, Handshake, Launch, MarkerKeeper, Markers};
 use consensusctl_net::transport::SharedHandshake;
 use consensusctl_telemetry::StorageFault;
 use consensusctl_wal::{Identity, OwnMarker, RealDisk, WalError};
@@ -67,7 +67,7 @@ pub(crate) async fn watch_incarnation<M: StateMachine>(node: Handle<M>, markers:
     }
 }
 
-/// Waits until the node [may run](consensusctl_coordination::Founding::may_run) its protocol.
+/// Waits until the node [may run](consensusctl_engine::Founding::may_run) its protocol.
 pub(crate) async fn await_founding(handshake: Arc<SharedHandshake>, marker: Option<PathBuf>) {
     let founding = handshake.with(|it, _| it.founding().clone());
     if founding.is_asking() {

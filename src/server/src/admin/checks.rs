@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use consensusctl_coordination::{Availability, Obstacle};
 use consensusctl_core::Goal;
 use consensusctl_telemetry::ProblemKind;
 use futures_util::stream::{StreamExt as _, repeat};
 
+use crate::availability::{Availability, Obstacle};
 use crate::node::Handle;
 use crate::observe::sampler::{Sample, Sampler};
 use crate::service::SharedService;

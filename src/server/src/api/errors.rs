@@ -1,10 +1,10 @@
 //! Converts errors to gRPC statuses with etcd's codes and texts.
 
+use crate::availability::Obstacle;
 use consensusctl_client as client;
 use consensusctl_client::proto::{
     Execution, Header, Malformed, Reason, reason_of, set_leader, set_outcome, set_reason,
 };
-use consensusctl_coordination::Obstacle;
 use consensusctl_core::{MembershipError, RejectReason, Rejection};
 use consensusctl_kv::{ErrorClass, KvError, Response};
 use consensusctl_node::NodeError;

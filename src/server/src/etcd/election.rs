@@ -8,8 +8,8 @@ use consensusctl_client::proto::pb::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
     ProclaimResponse, ResignRequest, ResignResponse,
 };
-use consensusctl_coordination::{QueueCall, WaitQueue};
 use consensusctl_kv::{KvError, RangeRequest, RangeResponse};
+use consensusctl_kv::{QueueCall, WaitQueue};
 use futures_util::stream::BoxStream;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;

@@ -12,11 +12,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use consensusctl_client::proto::pb::etcdserverpb as pb;
 use consensusctl_client::proto::{Header, ONE_PAGE};
-use consensusctl_coordination::{AfterPageError, PagedRead};
 use consensusctl_kv::{
     self as kv, KeyValue, KvError, Op, RangeRequest, RangeResponse, TxnOp, TxnOpResponse, TxnRequest,
     TxnResponse,
 };
+use consensusctl_kv::{AfterPageError, PagedRead};
 use futures_util::stream::{self, BoxStream, Stream, StreamExt as _, TryStreamExt as _};
 use prost::Message as _;
 use tonic::Status;

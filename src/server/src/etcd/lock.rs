@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use consensusctl_client::proto::pb::v3lockpb::lock_server::Lock;
 use consensusctl_client::proto::pb::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
-use consensusctl_coordination::QueueCall;
+use consensusctl_kv::QueueCall;
 use tonic::{Request, Response, Status};
 
 use super::wait_queue::{acquire, lease_for, run};

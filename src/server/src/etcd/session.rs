@@ -10,9 +10,8 @@ use consensusctl_client::proto::pb::session::{
     SummarizeRequest, SummarizeResponse,
 };
 use consensusctl_client::proto::{Execution, LARGE_RESULT, MAX_BATCH_COMMANDS, outcome_of, session_of};
-use consensusctl_coordination::ReadSummary;
 use consensusctl_core::{Decode, Encode};
-use consensusctl_kv::{self as kv, Command, KvError, Op, RangeRequest, Reply};
+use consensusctl_kv::{self as kv, Command, KvError, Op, RangeRequest, ReadSummary, Reply};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};

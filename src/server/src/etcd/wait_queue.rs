@@ -5,10 +5,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use consensusctl_client::proto::Header;
 use consensusctl_client::proto::pb::etcdserverpb as pb;
-use consensusctl_coordination::{QueueCall, QueueReply, QueueStep, WaitQueue, Withdrawal};
 use consensusctl_kv::{
     Command, KeyRange, KvError, LeaseOp, Op, RangeRequest, RangeResponse, Response, TxnRequest, TxnResponse,
 };
+use consensusctl_kv::{QueueCall, QueueReply, QueueStep, WaitQueue, Withdrawal};
 use tokio::sync::oneshot;
 use tonic::Status;
 

@@ -7,9 +7,8 @@
 use std::time::Duration;
 
 use consensusctl_client::proto::pb::control::{GetLeaseTimeRequest, GetLeaseTimeResponse, LeaseRenewal};
-use consensusctl_coordination::LeaseTimePoll;
 use consensusctl_core::NodeId;
-use consensusctl_kv::Renewal;
+use consensusctl_kv::{LeaseTimePoll, Renewal};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};

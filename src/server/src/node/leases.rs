@@ -1,6 +1,6 @@
-//! The background task that expires leases, as the node's [`LeaseKeeper`](consensusctl_coordination::LeaseKeeper) decides.
+//! The background task that expires leases, as the node's [`LeaseKeeper`](consensusctl_kv::LeaseKeeper) decides.
 
-use consensusctl_coordination::CHECK_INTERVAL;
+use consensusctl_kv::CHECK_INTERVAL;
 use consensusctl_kv::Maintenance;
 use consensusctl_node::NodeError;
 use tokio::task::JoinSet;

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use consensusctl_coordination::{CHECK_INTERVAL, Maintainer, MemberConditions, StoreLimits};
+use consensusctl_kv::{CHECK_INTERVAL, Maintainer, MemberConditions, StoreLimits};
 use consensusctl_kv::{DiskSpace, Store};
 use consensusctl_node::{NodeError, wall_time};
 use tokio::sync::Notify;

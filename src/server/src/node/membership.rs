@@ -7,11 +7,11 @@ use std::time::Duration;
 use consensusctl_client::MemberRequest;
 use consensusctl_client::proto::pb::etcdserverpb as pb;
 use consensusctl_client::proto::pb::etcdserverpb::cluster_client::ClusterClient;
-use consensusctl_coordination::DesiredMembers;
 use consensusctl_core::text::one_line;
 use consensusctl_core::{
     Configuration, DesiredMember, Goal, InvalidMembershipRequest, Member, MembershipRequest, NodeId,
 };
+use consensusctl_engine::DesiredMembers;
 use consensusctl_net::tls::{self, Credentials};
 use consensusctl_net::transport::is_valid_address;
 use consensusctl_node::MembershipRequestError;

@@ -27,14 +27,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use changes::{Publisher, ToHub};
-use consensusctl_coordination::{Leadership, LeaseKeeper, StoreLimits};
 use consensusctl_core::machine::Observer;
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{Decode as _, Digest, Encode as _, Index, NodeId, Proposal, Role, State};
 use consensusctl_engine::Attestation;
 use consensusctl_kv::{
-    Alarm, AlarmKind, ChangeFeed, Expiry, KvError, MAX_AUTH_BYTES, Maintenance, Payload, Renewal, Reply,
-    Settings, Store,
+    Alarm, AlarmKind, ChangeFeed, Expiry, KvError, Leadership, LeaseKeeper, MAX_AUTH_BYTES, Maintenance,
+    Payload, Renewal, Reply, Settings, Store, StoreLimits,
 };
 use consensusctl_node::{self as node, CLIENT_THREADS, NodeConfig, NodeError, NodeReply, StartError};
 use consensusctl_telemetry::{

@@ -2,7 +2,7 @@
 
 use consensusctl_client::proto::pb::etcdserverpb as pb;
 use consensusctl_client::{User, hash_password};
-use consensusctl_coordination::Freshness;
+use consensusctl_kv::Freshness;
 use consensusctl_kv::{Action, AuthOp, KvError, Op, Password};
 use tonic::Status;
 

@@ -18,7 +18,7 @@ use std::time::Duration;
 use consensusctl_client::proto::pb::etcdserverpb::ResponseHeader;
 use consensusctl_client::proto::{Bearer, MAX_NAME_BYTES};
 use consensusctl_client::{User, hash_password_with_salt, sign_token, unix_seconds};
-use consensusctl_coordination::Freshness;
+use consensusctl_kv::Freshness;
 use consensusctl_kv::{
     Action, AuthOp, AuthResponse, Challenge, Command, KeyDerivation, KvError, Op, ROOT, Response,
 };

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use axum::http::HeaderMap;
 use consensusctl_client::proto::REQUIRE_LEADER;
-use consensusctl_coordination::{Availability, CallKind, CallNeeds, Obstacle};
 use futures_util::future::BoxFuture;
 use tokio::time::{Instant, timeout};
 use tonic::Status;
 
 use crate::api::errors::{no_connection, no_leader, not_keeping_up, stopped, with_unknown_outcome};
+use crate::availability::{Availability, CallKind, CallNeeds, Obstacle};
 use crate::observe::sampler::{Sampler, StopOnDrop};
 use crate::upstream::Upstream;
 use crate::upstream::availability::RECOVERY_INTERVAL;

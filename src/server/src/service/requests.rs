@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use consensusctl_client::proto::Header;
-use consensusctl_coordination::Freshness;
+use consensusctl_kv::Freshness;
 use consensusctl_kv::{
     AuthOp, AuthResponse, AuthResult, Command, KvError, Op, RangeResponse, Response, TxnOp, TxnOpResponse,
     TxnRequest, UNCOUNTED, count_request, expensive_work, validate,

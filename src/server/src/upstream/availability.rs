@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use consensusctl_coordination::Availability;
+use crate::availability::Availability;
 
 /// How often a server checks its own availability while it keeps up with the cluster.
 const INTERVAL: Duration = Duration::from_millis(500);

@@ -19,7 +19,7 @@ pub(crate) mod store;
 use std::sync::Arc;
 
 use changes::ChangeSource;
-use consensusctl_coordination::Freshness;
+use consensusctl_kv::Freshness;
 use identities::Identities;
 use node::NodeUpstream;
 use read_points::ReadPoints;

@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use consensusctl_client::proto::Header;
 use consensusctl_client::proto::pb::etcdserverpb as pb;
-use consensusctl_coordination::Availability;
 use consensusctl_node::NodeError;
 use consensusctl_telemetry::AlarmReport;
 use tonic::Status;
 
 use super::maintenance::MaintenanceOps;
 use super::store::CallerAccess;
+use crate::availability::Availability;
 use crate::observe::exposition::Metrics;
 use crate::observe::sampler::Sampler;
 

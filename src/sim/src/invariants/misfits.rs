@@ -1,8 +1,8 @@
 //! Checks that a handshake refuses a member that cannot work with the node.
 
-use consensusctl_coordination::{Greeting, Handshake};
 use consensusctl_core::simulation::{CheckResult, Violation};
 use consensusctl_core::{NodeId, Time};
+use consensusctl_engine::{Greeting, Handshake};
 use consensusctl_telemetry::WireVersions;
 
 /// Checks that `handshake` refuses flawed variants of the greeting that it has just `accepted` from `peer`.

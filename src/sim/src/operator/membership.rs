@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use consensusctl_coordination::DesiredMembers;
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Rng, Simulated, Violation};
 use consensusctl_core::text::joined;
 use consensusctl_core::{
     Configuration, DataId, FaultModel, Index, MemberSpec, MembershipChange, NodeId, Scheme, SecretKey,
 };
+use consensusctl_engine::DesiredMembers;
 use consensusctl_wal::FaultyDisk;
 
 use super::requested_changes::MemberCommand;

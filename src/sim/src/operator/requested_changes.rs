@@ -1,9 +1,9 @@
 //! The operator's `member` commands under crash faults, with the steps of the real commands: see [`RequestedChange`].
 
-use consensusctl_coordination::{DesiredMembers, RequestStep, RequestedChange};
 use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
 use consensusctl_core::text::joined;
 use consensusctl_core::{Configuration, Goal, MemberRole, MembershipChange, MembershipRequest, NodeId};
+use consensusctl_engine::{DesiredMembers, RequestStep, RequestedChange};
 
 use crate::world::links::address_of;
 use crate::world::{Workload, World};

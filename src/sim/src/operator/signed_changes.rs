@@ -5,9 +5,6 @@ use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use consensusctl_coordination::{
-    ChangeStep, CurrentMembers, DesiredMembers, ListedNodes, MemberSearch, NodeClaim,
-};
 use consensusctl_core::machine::Snapshot;
 use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
 use consensusctl_core::text::joined;
@@ -15,6 +12,7 @@ use consensusctl_core::{
     Configuration, FaultModel, Index, MembershipChange, NodeId, PublicKey, SecretKey, TrustedCheckpoint,
     TrustedCluster,
 };
+use consensusctl_engine::{ChangeStep, CurrentMembers, DesiredMembers, ListedNodes, MemberSearch, NodeClaim};
 
 use super::requested_changes::MemberCommand;
 use crate::world::event::SimEvent;

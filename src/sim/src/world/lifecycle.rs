@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
-use consensusctl_coordination::{AssembledNode, AssemblyError, HostSetup, Launch, assemble};
 use consensusctl_core::simulation::{CheckResult, Fingerprint, InvariantChecker as _, Simulated, Violation};
 use consensusctl_core::{CommitHistory, Configuration, FaultModel, NodeId, probe};
-use consensusctl_engine::{EngineConfig, ExecutorWork, OpenError};
+use consensusctl_engine::{
+    AssembledNode, AssemblyError, EngineConfig, ExecutorWork, HostSetup, Launch, OpenError, assemble,
+};
 use consensusctl_telemetry::{FoundOnDisk, LifecycleFact};
 use consensusctl_wal::{Crash, Disk as _, OwnMarker, RollbackMarker, WalError, WalOptions};
 

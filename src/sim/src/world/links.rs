@@ -9,13 +9,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use consensusctl_coordination::{
-    AddressBook, Commits, Greeting, Handshake, MarkerKeeper, Markers, MemberTracker, Peering,
-};
 use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
 use consensusctl_core::transport::{Lane, LinkEvent};
 use consensusctl_core::{Configuration, FaultModel, Lsn, NodeId, VecMap};
-use consensusctl_engine::CHECK_INTERVAL;
+use consensusctl_engine::{
+    AddressBook, CHECK_INTERVAL, Commits, Greeting, Handshake, MarkerKeeper, Markers, MemberTracker, Peering,
+};
 use consensusctl_wal::{RollbackMarker, SignedMarker};
 
 use super::event::{SimEvent, StageStep};

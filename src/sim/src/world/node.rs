@@ -5,14 +5,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use consensusctl_coordination::AssembledNode;
 use consensusctl_core::simulation::{Simulated, Violation};
 use consensusctl_core::{
     Attack, DataId, Index, Keys, Lsn, NodeId, ReadId, RequestId, StateMachine, Ticket, Time, VecMap,
 };
 use consensusctl_engine::{
-    ApplyLoop, ApplyOutput, CoreLoop, CoreOutput, Effects, Executed, Executor, ExecutorWork, LogJob, LogLoop,
-    Logger, Opened, RequestIds, SegmentLoop, Sequencer, SnapshotLoop, SnapshotStore,
+    ApplyLoop, ApplyOutput, AssembledNode, CoreLoop, CoreOutput, Effects, Executed, Executor, ExecutorWork,
+    LogJob, LogLoop, Logger, Opened, RequestIds, SegmentLoop, Sequencer, SnapshotLoop, SnapshotStore,
 };
 use consensusctl_scenario::DiskFault;
 use consensusctl_telemetry::{Place, Totals};

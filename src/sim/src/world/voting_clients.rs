@@ -9,13 +9,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use consensusctl_coordination::{ClientHost, Incarnations, QuorumCalls, QuorumError};
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Rng, Simulated, Violation};
 use consensusctl_core::transport::Lane;
 use consensusctl_core::{
     Checked, ClientSetup, Committed, Configuration, Decode as _, Index, Keys, Message as _, NodeId, Proposal,
     RejectReason, Rejection, RequestId, StateMachine as _, Ticket, Time, TrustedCheckpoint, WallTime,
 };
+use consensusctl_engine::{ClientHost, Incarnations, QuorumCalls, QuorumError};
 use consensusctl_scenario::FaultKind;
 use consensusctl_telemetry::{ClientFact, Place};
 
@@ -278,9 +278,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let client = P::voting_client(setup.clone(), &self.plan.settings)?;
         let votes = max_liars(P::FAULT_MODEL, contacts.len()) + 1;
         let calls =
-            QuorumCalls::new(time(self.now), setup, votes, consensusctl_coordination::opening_read(), |_| {
-                client
-            });
+            QuorumCalls::new(time(self.now), setup, votes, consensusctl_kv::opening_read(), |_| client);
         let process = VotingProcess {
             kind,
             checker: calls.checker(),

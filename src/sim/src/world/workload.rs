@@ -34,9 +34,6 @@ pub(crate) trait Workload: Sized {
     /// An event for one of the workload's background tasks at a node. It is passed to `on_task`.
     type Task;
 
-    /// The crates that the workload's clients and tasks run, apart from the state machine's crate.
-    const CRATES: &[&str] = &[];
-
     /// Whether, under a BFT protocol, some of this workload's clients sign their requests with their own key.
     const HAS_VOTING_CLIENTS: bool = false;
 

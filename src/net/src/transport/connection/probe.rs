@@ -6,9 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use consensusctl_coordination::HandshakeError;
 use consensusctl_core::NodeId;
 use consensusctl_core::transport::{Introduction, Wire};
+use consensusctl_engine::HandshakeError;
 use consensusctl_telemetry::Advertised;
 use futures_util::{Stream, StreamExt as _};
 use tokio::time::{sleep, timeout};

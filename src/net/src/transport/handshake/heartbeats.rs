@@ -7,7 +7,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use consensusctl_coordination::{Heartbeat, LinkMonitor};
 use consensusctl_core::text::one_line;
 use consensusctl_core::transport::LinkEvent;
 use consensusctl_core::{NodeId, Time, WallTime};
@@ -22,6 +21,7 @@ use super::pb;
 use crate::socket::SocketStatistics;
 use crate::transport::faults::filter::LinkContext;
 use crate::transport::faults::probes::apply_faults;
+use crate::transport::handshake::monitor::{Heartbeat, LinkMonitor};
 use crate::transport::{Direction, is_valid_address};
 
 /// The time between two heartbeats in a small cluster. It is short enough to detect a message loss of 10 % within a few

@@ -2,13 +2,14 @@
 
 pub(crate) mod heartbeats;
 pub(crate) mod metadata;
+mod monitor;
 pub(crate) mod pb;
 pub(crate) mod refusals;
 
 use std::sync::{Mutex, PoisonError};
 
-use consensusctl_coordination::{Greeting, Handshake};
 use consensusctl_core::{DataId, Lsn, NodeId, Signature, Time};
+use consensusctl_engine::{Greeting, Handshake};
 use consensusctl_telemetry::WireVersions;
 use consensusctl_wal::{RollbackMarker, SignedMarker};
 use tokio::time::Instant;

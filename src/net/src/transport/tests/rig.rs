@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use consensusctl_coordination::{Handshake, HandshakeSetup};
 use consensusctl_core::testing::{Toy, ToyMessage};
 use consensusctl_core::transport::{Subject, Wire};
 use consensusctl_core::{Keys, Lsn, NodeId, Presentation as _, Scheme, SecretKey};
+use consensusctl_engine::{Handshake, HandshakeSetup};
 use consensusctl_telemetry::{Event, Position, Recorder, Terms};
 use consensusctl_wal::{IncarnationStart, PeerMarkers, RollbackMarker};
 use tokio::net::TcpListener;

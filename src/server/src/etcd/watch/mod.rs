@@ -20,11 +20,11 @@ use consensusctl_client::proto::pb::etcdserverpb as pb;
 use consensusctl_client::proto::pb::etcdserverpb::watch_create_request::FilterType;
 use consensusctl_client::proto::pb::etcdserverpb::watch_request::RequestUnion;
 use consensusctl_client::{WatchEnd, unix_seconds};
-use consensusctl_coordination::{WatchAccess, WatchCheck, WatchLoop, WatchStep};
 use consensusctl_kv::{
     Action, CatchUpRead, Change, EventBuffer, KeyRange, KvError, MissedChanges, TOKEN_LIFETIME,
     WATCH_RESPONSE_BYTES, WatchError, WatchLimits, WatchRequest, WatchResponse, WatchResponseKind, Watches,
 };
+use consensusctl_kv::{WatchAccess, WatchCheck, WatchLoop, WatchStep};
 use encoding::{PART_BYTES, UnsentChanges, begin_message, head_of};
 use futures_util::stream::{BoxStream, SelectAll, StreamExt as _, once, select_all, unfold};
 use http_body::Frame;

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use consensusctl_coordination::{Availability, AvailabilityJudge, GatewayObservation, Obstacle};
 use consensusctl_core::Time;
 use tokio::time::Instant;
 use tonic::Code;
 
 use super::feed::Feed;
+use crate::availability::{Availability, AvailabilityJudge, GatewayObservation, Obstacle};
 use crate::node::fanout::Subscriber;
 use crate::upstream::read_points::ReadPoints;
 

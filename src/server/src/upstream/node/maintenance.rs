@@ -2,8 +2,8 @@
 
 use consensusctl_client::MemberRequest;
 use consensusctl_client::proto::pb::etcdserverpb as pb;
-use consensusctl_coordination::Freshness;
 use consensusctl_core::{Digest, FaultModel, NodeId, Role};
+use consensusctl_kv::Freshness;
 use tokio::task::spawn_blocking;
 use tonic::Status;
 

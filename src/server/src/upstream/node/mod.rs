@@ -10,12 +10,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consensusctl_client::proto::Bearer;
-use consensusctl_coordination::{Freshness, ReadSummary};
 use consensusctl_core::transport::Subject;
 use consensusctl_core::{self as consensus, Encode as _, FaultModel};
 use consensusctl_kv::{
-    Action, Alarm, AlarmKind, CatchUpRead, Command, Compacted, Credential, KeyRange, Op, Payload, Renewal,
-    RevisionPart, SCAN_UNITS, Store, WATCH_RESPONSE_BYTES,
+    Action, Alarm, AlarmKind, CatchUpRead, Command, Compacted, Credential, Freshness, KeyRange, Op, Payload,
+    ReadSummary, Renewal, RevisionPart, SCAN_UNITS, Store, WATCH_RESPONSE_BYTES,
 };
 use consensusctl_node::CLIENT_THREADS;
 use consensusctl_telemetry::{Limit, Usage};

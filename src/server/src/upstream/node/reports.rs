@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use consensusctl_client::proto::Header;
 use consensusctl_client::proto::pb::etcdserverpb as pb;
-use consensusctl_coordination::{Availability, AvailabilityJudge};
 use consensusctl_core::Time;
 use consensusctl_kv::Action;
 use consensusctl_node::NodeError;
@@ -18,6 +17,7 @@ use super::NodeUpstream;
 use super::maintenance::NodeMaintenance;
 use super::metrics::add_node;
 use crate::api::errors::node_error;
+use crate::availability::{Availability, AvailabilityJudge};
 use crate::node::membership;
 use crate::observe::exposition::Metrics;
 use crate::observe::sampler::{Sample, Sampler};

@@ -4,13 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use consensusctl_check::{CallOutcome, Consistency, Invocation, Ticket};
-use consensusctl_coordination::{
-    AfterFailure, AttemptFailure, Attempts, Retry, SequenceNumbers, next_endpoint,
-};
 use consensusctl_core::simulation::{Rng, Simulated, Violation};
 use consensusctl_core::{Encode as _, NodeId, Rejection, Time};
 use consensusctl_kv::{
-    Command, Generator, KvError, LeaseOp, Maintenance, Op, Payload, ROOT, Reply, Response, SessionTag,
+    AfterFailure, AttemptFailure, Attempts, Command, Generator, KvError, LeaseOp, Maintenance, Op, Payload,
+    ROOT, Reply, Response, Retry, SequenceNumbers, SessionTag, next_endpoint,
 };
 use consensusctl_scenario::{MIN_BOUND_CLIENT_INTERVAL, Writer};
 use consensusctl_telemetry::{ClientFact, Place};

@@ -3,10 +3,12 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use consensusctl_coordination::{ReadAgreement, ReadStep, ReadSummary};
 use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
 use consensusctl_core::{Encode as _, NodeId};
-use consensusctl_kv::{Command, Credential, KvError, Op, Payload, RangeRequest, Read, Reply, Response};
+use consensusctl_kv::{
+    Command, Credential, KvError, Op, Payload, RangeRequest, Read, ReadAgreement, ReadStep, ReadSummary,
+    Reply, Response,
+};
 
 use super::Kv;
 use crate::world::World;

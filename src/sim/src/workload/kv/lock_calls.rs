@@ -4,9 +4,8 @@
 //! A call may continue after its caller has given up, and its requests to the store may be delayed.
 
 use consensusctl_check::{Consistency, Invocation, Ticket};
-use consensusctl_coordination::{QueueCall, QueueStep, Withdrawal};
 use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
-use consensusctl_kv::{Command, Op, ROOT, RangeRequest, Reply, Response};
+use consensusctl_kv::{Command, Op, QueueCall, QueueStep, ROOT, RangeRequest, Reply, Response, Withdrawal};
 
 use super::lock_rules::CallRecord;
 use super::{Asker, Kv, outcome_of};

@@ -1,10 +1,10 @@
 //! [`CallRecord`]: judges each request of a lock call by the invariants of
-//! [`QueueCall`](consensusctl_coordination::QueueCall).
+//! [`QueueCall`](consensusctl_kv::QueueCall).
 
-use consensusctl_coordination::{QueueStep, Withdrawal};
 use consensusctl_core::simulation::{CheckResult, Violation};
 use consensusctl_kv::{
-    CompareResult, CompareTarget, RangeResponse, TxnOp, TxnOpResponse, TxnRequest, TxnResponse,
+    CompareResult, CompareTarget, QueueStep, RangeResponse, TxnOp, TxnOpResponse, TxnRequest, TxnResponse,
+    Withdrawal,
 };
 
 /// What the responses to a lock call have shown about the caller's key.

@@ -10,10 +10,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use consensusctl_coordination::{QueueCall, QueueReply, WaitQueue};
 use consensusctl_core::NodeId;
 use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
-use consensusctl_kv::{Change, LeaseOp, LeaseResult, Op, RangeResponse};
+use consensusctl_kv::{Change, LeaseOp, LeaseResult, Op, QueueCall, QueueReply, RangeResponse, WaitQueue};
 
 use super::Kv;
 use super::lock_calls::{NodeCall, Purpose};

@@ -200,8 +200,6 @@ impl Workload for Kv {
     type Machine = Store;
     type Task = Task;
 
-    const CRATES: &[&str] = &["consensusctl_coordination"];
-
     const HAS_VOTING_CLIENTS: bool = true;
 
     fn new(setup: &WorkloadSetup<'_>) -> Self {

@@ -5,10 +5,10 @@
 use std::sync::Arc;
 
 use consensusctl_check::Consistency;
-use consensusctl_coordination::{AfterPageError, PagedRead};
 use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
 use consensusctl_kv::{
-    Command, Generator, KeyRange, KeyValue, KvError, Op, ROOT, RangeRequest, Reply, Response,
+    AfterPageError, Command, Generator, KeyRange, KeyValue, KvError, Op, PagedRead, ROOT, RangeRequest,
+    Reply, Response,
 };
 
 use super::{Asker, Kv};

@@ -7,12 +7,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use consensusctl_check::Invocation;
-use consensusctl_coordination::{Restoration, SequenceNumbers};
 use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
 use consensusctl_core::{Committed, Encode as _, Epoch, NodeId, Proposal, RequestId, State, WallTime};
 use consensusctl_engine::apply_slot;
 use consensusctl_kv::{
-    Command, Delegation, KvError, Maintenance, Model, Op, Payload, Reply, Response, SessionTag, Store,
+    Command, Delegation, KvError, Maintenance, Model, Op, Payload, Reply, Response, Restoration,
+    SequenceNumbers, SessionTag, Store,
 };
 
 use super::Kv;

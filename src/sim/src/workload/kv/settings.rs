@@ -4,10 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use consensusctl_coordination::StoreLimits;
 use consensusctl_core::NodeId;
 use consensusctl_core::simulation::Rng;
-use consensusctl_kv::{Expiry, Generator, HistoryLimits, StoreConfig, WatchLimits};
+use consensusctl_kv::{Expiry, Generator, HistoryLimits, StoreConfig, StoreLimits, WatchLimits};
 use consensusctl_scenario::{ClientKind, Scenario};
 
 use super::requests::BULK_KEYS;

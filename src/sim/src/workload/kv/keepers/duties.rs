@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use consensusctl_coordination::{MemberConditions, StoreLimits};
 use consensusctl_core::{NodeId, Time};
-use consensusctl_kv::{HistoryLimits, KvError, Maintenance, Setting, Store};
+use consensusctl_kv::{HistoryLimits, KvError, Maintenance, MemberConditions, Setting, Store, StoreLimits};
 
 /// By how many seconds a member's vote on the time differs from its clock when the member must vote again.
 const TIME_STEP_SECONDS: u64 = 600;

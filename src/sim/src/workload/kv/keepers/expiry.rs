@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use consensusctl_coordination::{Leadership, LeaseKeeper, LeaseTimePoll};
 use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
 use consensusctl_core::{FaultModel, NodeId, Status, Time};
-use consensusctl_kv::{Command, LeaseOp, Maintenance, Op, ROOT, Renewal};
+use consensusctl_kv::{
+    Command, Leadership, LeaseKeeper, LeaseOp, LeaseTimePoll, Maintenance, Op, ROOT, Renewal,
+};
 
 use super::lease_times::LeaseTimes;
 use crate::workload::kv::{Asker, Kv};

@@ -1,10 +1,12 @@
 //! Runs each node's [`Maintainer`], and checks that no maintenance is left at the end of a run.
 
 use consensusctl_check::{Consistency, Invocation};
-use consensusctl_coordination::{Leadership, Maintainer, MaintenanceStep, MemberConditions, StoreLimits};
 use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
 use consensusctl_core::{FaultModel, Input, NodeId, SnapshotSize, Status};
-use consensusctl_kv::{CompactionRequest, DiskSpace, KvError, Maintenance, Op, Reply, Response, Store};
+use consensusctl_kv::{
+    CompactionRequest, DiskSpace, KvError, Leadership, Maintainer, Maintenance, MaintenanceStep,
+    MemberConditions, Op, Reply, Response, Store, StoreLimits,
+};
 use consensusctl_scenario::FaultKind;
 
 use super::duties::{Duties, PastChecks, can_do_without, own_quota, space_thresholds};

@@ -9,10 +9,9 @@ mod maintenance;
 
 use std::time::Duration;
 
-use consensusctl_coordination::CHECK_INTERVAL;
 use consensusctl_core::simulation::{CheckResult, Simulated};
 use consensusctl_core::{Encode as _, FaultModel, NodeId, Status};
-use consensusctl_kv::{Maintenance, Payload};
+use consensusctl_kv::{CHECK_INTERVAL, Maintenance, Payload};
 use expiry::ExpiryTask;
 use maintenance::MaintenanceTask;
 

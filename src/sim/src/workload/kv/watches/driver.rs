@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use consensusctl_coordination::{WatchCheck, WatchLoop, WatchStep};
 use consensusctl_kv::{
     Action, CatchUpRead, Compacted, EventBuffer, KeyRange, MissedChanges, SubscriberId, Subscribers, Update,
     WatchLimits, WatchRequest, WatchResponse, Watches,
 };
+use consensusctl_kv::{WatchCheck, WatchLoop, WatchStep};
 
 /// Something that a stream of watches waits for, apart from new changes.
 #[derive(Debug)]

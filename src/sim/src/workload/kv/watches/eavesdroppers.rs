@@ -6,12 +6,12 @@
 use std::sync::Arc;
 
 use consensusctl_check::Consistency;
-use consensusctl_coordination::{Freshness, WatchAccess, WatchCheck};
 use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
 use consensusctl_core::{Index, StateMachine as _, probe};
 use consensusctl_kv::{
-    Action, AuthOp, AuthResponse, AuthResult, Command, Credential, EventBuffer, Generator, KeyRange, KvError,
-    Model, Op, Read, Reply, Response, Store, Update, WatchLimits, WatchRequest, WatchResponseKind,
+    Action, AuthOp, AuthResponse, AuthResult, Command, Credential, EventBuffer, Freshness, Generator,
+    KeyRange, KvError, Model, Op, Read, Reply, Response, Store, Update, WatchAccess, WatchCheck, WatchLimits,
+    WatchRequest, WatchResponseKind,
 };
 
 use super::driver::{StreamDriver, StreamInput};

@@ -1,9 +1,8 @@
 //! The gateway's watch of all keys under BFT: the [`WatchAgreement`] of real gateways, with replicas that lie to it.
 
-use consensusctl_coordination::{ReportEnd, WatchAgreement, WatchProgress};
 use consensusctl_core::NodeId;
 use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
-use consensusctl_kv::{Changes, Compacted, KeyRange};
+use consensusctl_kv::{Changes, Compacted, KeyRange, ReportEnd, WatchAgreement, WatchProgress};
 
 use super::watchers::{Expected, WatchSpan};
 use crate::workload::kv::Kv;

@@ -35,20 +35,20 @@ const NOTICEABLE_CHANGE: Duration = Duration::from_millis(1);
 
 /// What a node sends to each peer several times a second.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Heartbeat {
+pub(crate) struct Heartbeat {
     /// Counts the heartbeats of a connection.
-    pub number: u64,
+    pub(crate) number: u64,
     /// The sender's monotonic clock.
-    pub sent: Time,
+    pub(crate) sent: Time,
     /// The sender's wall clock.
-    pub wall: WallTime,
+    pub(crate) wall: WallTime,
     /// The `sent` time of the last heartbeat in the opposite direction, plus the time since that heartbeat arrived. The
     /// receiver subtracts this value from its clock to get the round-trip time.
-    pub echo: Option<Time>,
+    pub(crate) echo: Option<Time>,
     /// The number of TCP segments that the sender has sent on the connection, if its operating system reports it.
-    pub segments: u64,
+    pub(crate) segments: u64,
     /// How many of the sender's TCP segments were lost.
-    pub lost_segments: u64,
+    pub(crate) lost_segments: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -67,7 +67,7 @@ impl ReceivedHeartbeat {
 
 /// Tracks the recent heartbeats of one peer. Times are measured from the moment at which the peer became known.
 #[derive(Debug, Default)]
-pub struct LinkMonitor {
+pub(crate) struct LinkMonitor {
     samples: VecDeque<ReceivedHeartbeat>,
     heard: Time,
     /// The time at which the peer's heartbeats last resumed after a gap.
@@ -83,12 +83,17 @@ pub struct LinkMonitor {
 
 impl LinkMonitor {
     /// Notes that the peer has connected anew, so its counters begin again.
-    pub fn on_connected(&mut self) {
+    pub(crate) fn on_connected(&mut self) {
         self.samples.clear();
     }
 
     /// Records a heartbeat. Returns the round-trip time, if the heartbeat shows it.
-    pub fn on_heartbeat(&mut self, now: Time, wall: WallTime, heartbeat: Heartbeat) -> Option<Duration> {
+    pub(crate) fn on_heartbeat(
+        &mut self,
+        now: Time,
+        wall: WallTime,
+        heartbeat: Heartbeat,
+    ) -> Option<Duration> {
         if now.since(std::mem::replace(&mut self.heard, now)) >= SILENCE_TIMEOUT {
             self.returned = now;
         }
@@ -114,7 +119,7 @@ impl LinkMonitor {
     /// Returns the recent round trips for the protocol, if they differ noticeably from the last ones returned.
     ///
     /// Heartbeats that were queued during an outage do not count, because they show only the length of the outage.
-    pub fn take_changed_round_trip(&mut self, now: Time) -> Option<RoundTrip> {
+    pub(crate) fn take_changed_round_trip(&mut self, now: Time) -> Option<RoundTrip> {
         if now.since(self.returned) < BACKLOG_TIME {
             return None;
         }
@@ -132,7 +137,7 @@ impl LinkMonitor {
     }
 
     /// The [echo](Heartbeat::echo) for a heartbeat to the peer.
-    pub fn echo(&self, now: Time) -> Option<Time> {
+    pub(crate) fn echo(&self, now: Time) -> Option<Time> {
         let last = self.samples.back().filter(|last| now.since(last.arrived) < SILENCE_TIMEOUT)?;
         Some(Time::from_origin(last.heartbeat.sent.since_origin().saturating_add(now.since(last.arrived))))
     }
@@ -142,7 +147,7 @@ impl LinkMonitor {
     ///
     /// Must be called regularly. `count` returns the total numbers of packets and of new bytes received on the peer's
     /// connection.
-    pub fn watch_packets(&mut self, now: Time, count: impl FnOnce() -> Option<(u64, u64)>) {
+    pub(crate) fn watch_packets(&mut self, now: Time, count: impl FnOnce() -> Option<(u64, u64)>) {
         if now.since(self.heard) >= RETRANSMISSION_DELAY
             && let Some((packets, bytes)) = count()
             && let Some(before) = self.packets.replace((packets, bytes))
@@ -153,7 +158,7 @@ impl LinkMonitor {
 
     /// Reports the link's measurements, such as round-trip time and loss. Fields that the monitor does not measure have
     /// their defaults, for the caller to fill in.
-    pub fn report(&self, now: Time) -> LinkReport {
+    pub(crate) fn report(&self, now: Time) -> LinkReport {
         let recent = self.samples.iter().filter(|sample| now.since(sample.arrived) < RECENT_WINDOW);
         let fastest =
             recent.clone().filter_map(|it| Some((it.round_trip()?.as_millis() as i64, it.ahead_ms))).min();

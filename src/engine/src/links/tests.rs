@@ -5,7 +5,6 @@ use std::time::Duration;
 use consensusctl_core::{
     CommitHistory, Configuration, DataId, Keys, Lsn, NodeId, Protocol, Scheme, SecretKey, Time, WallTime,
 };
-use consensusctl_engine::EngineConfig;
 use consensusctl_telemetry::WireVersions;
 use consensusctl_wal::{IncarnationStart, PeerMarkers, RollbackMarker, WalOptions};
 
@@ -13,6 +12,7 @@ use super::founding::{Founding, OBJECTION_PERIOD};
 use super::handshake::{
     Greeting, Handshake, HandshakeError, HandshakeSetup, OLD_COPY, PROCESS_SILENCE_TIMEOUT,
 };
+use crate::EngineConfig;
 
 const NODE: NodeId = NodeId(1);
 const WITNESS: NodeId = NodeId(2);

@@ -8,7 +8,8 @@
 //! cluster got its id, which all hosts find in the configuration.
 
 use consensusctl_core::{Index, State, probe};
-use consensusctl_kv::Store;
+
+use crate::Store;
 
 /// The log index at which a restored cluster's initial snapshot is placed.
 const RESTORED_INDEX: Index = Index(1);

@@ -16,7 +16,7 @@ pub struct SequenceNumbers {
 impl SequenceNumbers {
     /// Creates the sequence number allocator for a new session.
     ///
-    /// `window` is the store's [session window](consensusctl_kv::StoreConfig::session_window).
+    /// `window` is the store's [session window](crate::StoreConfig::session_window).
     pub const fn new(window: u64) -> Self {
         Self { span: Self::span(window), last: 0, in_use: BTreeSet::new() }
     }

@@ -1,9 +1,9 @@
 //! [`WatchLoop`]: in which order a stream of watches sends, waits, checks permissions and advances.
 
 use consensusctl_core::probe;
-use consensusctl_kv::{Action, CatchUpRead, EventBuffer, WatchLimits, WatchResponse, Watches};
 
-use crate::access::{WatchAccess, WatchCheck};
+use super::access::{WatchAccess, WatchCheck};
+use crate::{Action, CatchUpRead, EventBuffer, WatchLimits, WatchResponse, Watches};
 
 /// The loop that serves one stream of watches. A driver carries out one [step](Self::step) after another.
 ///
@@ -103,7 +103,7 @@ impl WatchLoop {
 
 #[cfg(test)]
 mod tests {
-    use consensusctl_kv::{KeyRange, Update};
+    use crate::{KeyRange, Update};
 
     use super::*;
 

@@ -7,7 +7,6 @@ pub(crate) mod handshake;
 pub(crate) mod marker_keeper;
 pub(crate) mod markers;
 pub(crate) mod member_tracker;
-pub(crate) mod monitor;
 pub(crate) mod removals;
 #[cfg(test)]
 mod tests;

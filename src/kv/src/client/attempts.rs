@@ -8,7 +8,8 @@
 use std::time::Duration;
 
 use consensusctl_core::{Backoff, MembershipError, RejectReason, Time, probe};
-use consensusctl_kv::{KvError, LeaseOp, Op};
+
+use crate::{KvError, LeaseOp, Op};
 
 /// The pause after a client has tried all endpoints without success.
 ///
@@ -163,7 +164,7 @@ pub fn next_endpoint(from: usize, leader: Option<usize>, endpoints: usize) -> us
 
 #[cfg(test)]
 mod tests {
-    use consensusctl_kv::RangeRequest;
+    use crate::RangeRequest;
 
     use super::AttemptFailure::{Final, NotExecuted, TimedOut};
     use super::*;

@@ -10,7 +10,8 @@
 use bytes::Bytes;
 use consensusctl_core::probe;
 use consensusctl_core::text::lease_name;
-use consensusctl_kv::{EventBuffer, KeyRange, KeyValue, QuietRevisions, RangeRequest, SortOrder, SortTarget};
+
+use crate::{EventBuffer, KeyRange, KeyValue, QuietRevisions, RangeRequest, SortOrder, SortTarget};
 
 /// The keys of the callers that compete for a lock or for leadership.
 #[derive(Clone, Debug)]

@@ -7,7 +7,8 @@
 use std::collections::VecDeque;
 
 use consensusctl_core::probe;
-use consensusctl_kv::{Change, Changes, KeyValue};
+
+use crate::{Change, Changes, KeyValue};
 
 /// Why a watch has ended: either one replica's watch, or the watch on which the replicas agree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

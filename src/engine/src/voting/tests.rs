@@ -122,7 +122,7 @@ fn client() -> QuorumCalls<SingleNode> {
         max_command_bytes: 100,
         work_of: |_| 0,
     };
-    QuorumCalls::new(at(0), setup, 2, crate::opening_read(), |setup| Box::new(Puppet::new(setup)))
+    QuorumCalls::new(at(0), setup, 2, consensusctl_kv::opening_read(), |setup| Box::new(Puppet::new(setup)))
 }
 
 /// Delivers a message of node 1 while four replicas are connected.

@@ -20,17 +20,41 @@
 //!
 //! etcd's requests have no ids. So a node cannot recognise a call that it first sees after the caller's next call. And
 //! if the request that creates a key gets no response, the key is left to its lease.
-
-use std::time::Duration;
+//!
+//! # Example
+//!
+//! ```
+//! use consensusctl_kv::{LeaseOp, Op, QueueCall, QueueStep, Response, Store, WaitQueue};
+//!
+//! let mut store = Store::new();
+//! let mut last_steps = Vec::new();
+//! for lease in [1, 2] {
+//!     store.execute(&Op::Lease(LeaseOp::Grant { id: lease, ttl: 60 }))?;
+//!     let mut lock = QueueCall::acquire(&WaitQueue::new(b"lock"), lease, "".into());
+//!     last_steps.push(loop {
+//!         match lock.step() {
+//!             QueueStep::Enter(txn) | QueueStep::Write(txn) => {
+//!                 let Response::Txn(response) = store.execute(&Op::Txn(txn))? else { panic!() };
+//!                 lock.on_executed(&response);
+//!             }
+//!             QueueStep::Read(range) => lock.on_read(&store.range(&range)?),
+//!             step => break step,
+//!         }
+//!     });
+//! }
+//! assert!(matches!(last_steps[..], [QueueStep::Reply(_), QueueStep::Wait(_)]));
+//! # Ok::<(), consensusctl_kv::KvError>(())
+//! ```
 
 use bytes::Bytes;
 use consensusctl_core::probe;
-use consensusctl_kv::{
+use std::time::Duration;
+
+use super::wait_queue::{WaitQueue, Wakeup};
+use crate::{
     Compare, CompareResult, CompareTarget, DeleteRangeRequest, EventBuffer, KeyRange, KeyValue, PutRequest,
     RangeRequest, RangeResponse, TxnOp, TxnOpResponse, TxnRequest, TxnResponse,
 };
-
-use super::wait_queue::{WaitQueue, Wakeup};
 
 /// The state machine of one lock or election call, such as `Lock` or `Resign`. It manages the caller's key in a
 /// [`WaitQueue`].

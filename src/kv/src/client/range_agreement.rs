@@ -15,7 +15,8 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use consensusctl_core::machine::Hasher;
 use consensusctl_core::{Decode, Digest, Encode, probe};
-use consensusctl_kv::{Command, KvError, Op, RangeRequest, RangeResponse, Reply, Response};
+
+use crate::{Command, KvError, Op, RangeRequest, RangeResponse, Reply, Response};
 
 /// The domain separator for a replica's signature of a [`ReadSummary`].
 const DOMAIN: &[u8] = b"consensusctl summary 1";
@@ -210,7 +211,7 @@ impl ReadAgreement {
     }
 }
 
-/// The command with which a client of the store opens an incarnation: see [`QuorumCalls::new`](crate::QuorumCalls::new).
+/// The command with which a client of the store opens an incarnation: see the engine's `QuorumCalls::new`.
 pub fn opening_read() -> Bytes {
     let range = RangeRequest { key: Bytes::from_static(b"\0"), count_only: true, ..RangeRequest::default() };
     Command { session: None, op: Op::Range(range) }.to_bytes()

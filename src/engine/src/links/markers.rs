@@ -11,8 +11,9 @@ use consensusctl_core::machine::ClientTable;
 use consensusctl_core::{
     CommitHistory, Committed, DataId, DisasterRecovery, Index, NodeId, Protocol, WallTime, probe,
 };
-use consensusctl_engine::EngineConfig;
 use consensusctl_wal::{OwnMarker, PeerMarkers, RollbackMarker};
+
+use crate::EngineConfig;
 
 /// The minimum number of incarnation numbers to skip when a node starts with a clock that is behind. The actual number
 /// is random, up to twice this value.

@@ -6,7 +6,8 @@
 use std::time::Duration;
 
 use consensusctl_core::{FaultModel, NodeId, Status, Time, WallTime, probe};
-use consensusctl_kv::{
+
+use crate::{
     CompactionResponse, DiskSpace, Expiry, HistoryLimits, Leases, Maintenance, MaintenanceVoter, Renewal,
     Reply, Response, Store, WantedQuota,
 };
@@ -224,9 +225,7 @@ impl Maintainer {
 
 #[cfg(test)]
 mod tests {
-    use consensusctl_kv::{
-        Alarm, AlarmKind, AlarmOp, CompactionRequest, LeaseOp, Op, PutRequest, StoreConfig,
-    };
+    use crate::{Alarm, AlarmKind, AlarmOp, CompactionRequest, LeaseOp, Op, PutRequest, StoreConfig};
 
     use super::*;
 

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use consensusctl_core::{DataId, FaultModel, FullProtocol, NodeId, Protocol, StateMachine};
-use consensusctl_engine::{EngineConfig, LogLoop, OpenError, Opened, RequestIds, open};
 use consensusctl_wal::{Disk, IncarnationStart, OwnMarker, PeerMarkers, restored_from};
 
 use super::founding::{Evidence, FoundersChanged, Founding, Launch};
@@ -12,6 +11,7 @@ use super::handshake::{Handshake, HandshakeSetup};
 use super::marker_keeper::MarkerKeeper;
 use super::markers::{Commits, Markers};
 use super::member_tracker::MemberTracker;
+use crate::{EngineConfig, LogLoop, OpenError, Opened, RequestIds, open};
 
 /// What a starting node knows about its host and its cluster file, in addition to its [`EngineConfig`].
 pub struct HostSetup {

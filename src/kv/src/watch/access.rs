@@ -4,7 +4,8 @@
 //! may be from before `auth enable`. So the node first catches up, as it would for a linearizable read.
 
 use consensusctl_core::Index;
-use consensusctl_kv::{Action, EventBuffer, KeyRange, Watches};
+
+use crate::{Action, EventBuffer, KeyRange, Watches};
 
 /// How up to date a node's state must be before the node uses it to authorize a caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,11 +4,11 @@
 //! the client has been told: that it holds the lock, and with which value.
 
 use bytes::Bytes;
-use consensusctl_kv::{
+
+use crate::{
     Change, Changes, EventBuffer, KeyValue, LeaseOp, Op, PutRequest, RangeRequest, Response, Store,
     TxnRequest, TxnResponse, Update,
 };
-
 use crate::{QueueCall, QueueStep, WaitQueue};
 
 const CLIENT: i64 = 1;

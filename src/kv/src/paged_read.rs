@@ -1,7 +1,8 @@
 //! [`PagedRead`]: how a server reads each page of a large range, and what the server does if a page fails.
 
 use consensusctl_core::probe;
-use consensusctl_kv::{KvError, Pages, RangeRequest, RangeResponse};
+
+use crate::{KvError, Pages, RangeRequest, RangeResponse};
 
 /// A range read that a server executes page by page, all at one revision.
 #[derive(Clone, Debug)]

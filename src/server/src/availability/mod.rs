@@ -47,7 +47,7 @@ const MAX_FEED_LAG: Duration = Duration::from_secs(12);
 
 /// A reason why a server does not keep up. The most serious reasons come first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Obstacle {
+pub(crate) enum Obstacle {
     /// The node's data differs from that of the other nodes.
     Corrupt,
     /// The node has found a fault in its files, and takes no part in the protocol.
@@ -80,7 +80,7 @@ impl fmt::Display for Obstacle {
 
 /// What a call needs from the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CallKind {
+pub(crate) enum CallKind {
     /// Inspects or repairs the server or the cluster.
     Maintenance,
     /// Checks a password.
@@ -97,20 +97,20 @@ pub enum CallKind {
 
 impl CallKind {
     /// Whether a call of this kind may stay open indefinitely.
-    pub fn is_open_ended(self) -> bool {
+    pub(crate) fn is_open_ended(self) -> bool {
         matches!(self, Self::KeepAlive | Self::Waiting)
     }
 }
 
 /// The properties of a client's call that determine whether a server is available for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CallNeeds {
+pub(crate) struct CallNeeds {
     /// The kind of the call's method.
-    pub kind: CallKind,
+    pub(crate) kind: CallKind,
     /// Whether the call should fail if the server has no leader or cannot keep up with the cluster.
     ///
     /// Clients request this with etcd's `hasleader` metadata.
-    pub requires_leader: bool,
+    pub(crate) requires_leader: bool,
 }
 
 impl Obstacle {
@@ -173,7 +173,7 @@ impl Obstacle {
 
 /// Whether a server keeps up with the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Availability {
+pub(crate) struct Availability {
     obstacles: Vec<Obstacle>,
     /// Whether there have been obstacles for [`GRACE_PERIOD`].
     is_lasting: bool,
@@ -181,22 +181,22 @@ pub struct Availability {
 
 impl Availability {
     /// Whether the server keeps up with the cluster, which means that no [`Obstacle`] applies.
-    pub fn keeps_up(&self) -> bool {
+    pub(crate) fn keeps_up(&self) -> bool {
         self.obstacles.is_empty()
     }
 
     /// The reasons why the server does not keep up, the most serious first.
-    pub fn obstacles(&self) -> &[Obstacle] {
+    pub(crate) fn obstacles(&self) -> &[Obstacle] {
         &self.obstacles
     }
 
     /// Why a new call is refused, if it is.
-    pub fn refuses(&self, call: CallNeeds) -> Option<Obstacle> {
+    pub(crate) fn refuses(&self, call: CallNeeds) -> Option<Obstacle> {
         if call.requires_leader { self.affecting(call).next() } else { self.ends(call) }
     }
 
     /// Returns the obstacle that forces the server to end a call in progress, or `None` if the call can continue.
-    pub fn ends(&self, call: CallNeeds) -> Option<Obstacle> {
+    pub(crate) fn ends(&self, call: CallNeeds) -> Option<Obstacle> {
         self.affecting(call).find(|obstacle| self.is_lasting || !obstacle.may_be_brief())
     }
 
@@ -207,18 +207,18 @@ impl Availability {
 
 /// What a gateway has found out with one read of the cluster.
 #[derive(Clone, Copy, Debug)]
-pub struct GatewayObservation {
+pub(crate) struct GatewayObservation {
     /// When the gateway sent the request that produced this observation.
-    pub asked: Time,
+    pub(crate) asked: Time,
     /// The store's revision; `None` if the cluster has not answered.
-    pub revision: Option<u64>,
+    pub(crate) revision: Option<u64>,
     /// The revision up to which the gateway has received all changes; `None` while nobody watches.
-    pub received: Option<u64>,
+    pub(crate) received: Option<u64>,
 }
 
 /// Turns the regular observations of one server into its [`Availability`].
 #[derive(Debug, Default)]
-pub struct AvailabilityJudge {
+pub(crate) struct AvailabilityJudge {
     /// The time since which the server has continuously failed to keep up; `None` while it keeps up.
     obstructed_since: Option<Time>,
     standstill: Lag,
@@ -229,7 +229,7 @@ pub struct AvailabilityJudge {
 
 impl AvailabilityJudge {
     /// Determines a node's availability from its `status`, which must include the node's health measurements.
-    pub fn node(
+    pub(crate) fn node(
         &mut self,
         now: Time,
         status: &NodeStatus,
@@ -264,7 +264,7 @@ impl AvailabilityJudge {
     }
 
     /// Determines a gateway's availability from its latest read of the cluster.
-    pub fn gateway(&mut self, now: Time, observation: GatewayObservation) -> Availability {
+    pub(crate) fn gateway(&mut self, now: Time, observation: GatewayObservation) -> Availability {
         let GatewayObservation { asked, revision, received } = observation;
         let mut obstacles = Vec::new();
         if revision.is_none() {
