@@ -76,6 +76,8 @@ pub(super) struct MemoryPool {
     results: OnceLock<Arc<ResultQueue>>,
     /// Limits the bytes of the large requests that wait for memory. Also created on first use.
     waiting_requests: OnceLock<StreamLimit>,
+    /// Held by the first of these requests. The lock is fair, so they get memory in the order of their arrival.
+    first_in_line: tokio::sync::Mutex<()>,
 }
 
 /// What the connections of one address hold together.
@@ -180,7 +182,7 @@ impl ConnectionMemory {
         let pool = self.pool();
         let address_share = pool.addresses.share_of(pool.headroom() / 4);
         let is_light = held <= self.state.address.connections.share_of(address_share);
-        if self.is_above_share_with(0) && !is_light { Err(self.refusal()) } else { Ok(()) }
+        if self.is_above_share() && !is_light { Err(self.refusal()) } else { Ok(()) }
     }
 
     fn refusal(&self) -> Status {
@@ -240,24 +242,20 @@ impl ConnectionMemory {
     ///
     /// The data of a waiting request keeps arriving, and would displace the requests that are being served. So the waiting
     /// requests share half of the [headroom](MemoryPool::headroom), and those that exceed it are refused.
-    /// So are those that have waited for [`REFUSAL_TIMEOUT`]. A request counts with the `bytes` that it waits for, and with the
-    /// `call_bytes` that it holds already.
-    ///
-    /// An address above its share gives way to the others: its request overtakes none that waits. It waits only alone, and
-    /// until another address displaces it.
+    /// So are those that have waited for [`REFUSAL_TIMEOUT`]. A request counts with the `bytes` that it waits for and the
+    /// `call_bytes` that it holds already, but always leaves room for a second request.
     pub(crate) async fn wait_for_request(&self, bytes: usize, call_bytes: usize) -> Result<(), Status> {
-        let capacity = self.pool().headroom() / 2;
-        let waiting = self.pool().waiting_requests.get_or_init(|| StreamLimit::new(None, capacity));
-        let is_greedy = !self.state.is_kept.load(Ordering::Acquire) && self.is_above_share_with(bytes);
-        let must_give_way = is_greedy && waiting.usage().used > 0;
-        if !must_give_way && !self.must_wait_for(bytes) {
+        let pool = self.pool();
+        let is_next = pool.first_in_line.try_lock().is_ok() && pool.has_room_for(bytes);
+        if is_next || self.state.is_kept.load(Ordering::Acquire) {
             return Ok(());
         }
+        let capacity = pool.headroom() / 2;
+        let waiting = pool.waiting_requests.get_or_init(|| StreamLimit::new(None, capacity));
         let request = StreamHolder::new(self.state.flow.clone());
-        let units = if is_greedy { capacity } else { (bytes + call_bytes).min(capacity / 2) };
-        if let Some(_share) = waiting.take(&request, units) {
+        if let Some(_share) = waiting.take(&request, (bytes + call_bytes).min(capacity / 2)) {
             tokio::select! {
-                () = self.wait_for_memory(bytes, REQUEST_TIMEOUT) => return Ok(()),
+                () = self.wait_in_line(bytes) => return Ok(()),
                 _ = timeout(REFUSAL_TIMEOUT, request.evicted()) => {}
             }
         }
@@ -266,11 +264,23 @@ impl ConnectionMemory {
         Err(self.refusal())
     }
 
-    /// Whether the caller's address would hold more than an equal share of the memory apart from the headroom.
-    fn is_above_share_with(&self, more_bytes: usize) -> bool {
+    /// Waits for `bytes` behind the earlier requests. After [`REQUEST_TIMEOUT`], the request leaves the line and
+    /// [makes room](Self::make_room), so one that does not fit holds up the others no longer than that.
+    async fn wait_in_line(&self, bytes: usize) {
+        let in_line = async {
+            let _first = self.pool().first_in_line.lock().await;
+            self.wait_for_memory(bytes, REFUSAL_TIMEOUT).await;
+        };
+        if timeout(REQUEST_TIMEOUT, in_line).await.is_err() {
+            self.wait_for_memory(bytes, Duration::ZERO).await;
+        }
+    }
+
+    /// Whether the caller's address holds more than an equal share of the memory apart from the headroom.
+    fn is_above_share(&self) -> bool {
         let pool = self.pool();
-        let share = pool.addresses.share_of(pool.limit() - pool.headroom());
-        self.state.address.held.load(Ordering::Relaxed) + more_bytes > share
+        self.state.address.held.load(Ordering::Relaxed)
+            > pool.addresses.share_of(pool.limit() - pool.headroom())
     }
 
     fn must_wait_for(&self, bytes: usize) -> bool {
@@ -383,6 +393,8 @@ impl Drop for HeldMemory {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt as _;
+
     use super::super::ConnectionSlot;
     use super::super::tests::{CALLER, closing};
     use super::*;
@@ -458,24 +470,45 @@ mod tests {
             futures_util::future::join_all([&busy, &busy, &other, &other, &other].map(&wait)),
             answer
         );
-        assert_eq!(admitted, [false, false, true, true, false]);
+        assert_eq!(admitted, [true, false, true, false, false]);
         assert!(!busy.is_evicted());
     }
 
-    #[tokio::test]
-    async fn an_address_above_its_share_takes_no_memory_for_which_another_waits() {
+    #[tokio::test(start_paused = true)]
+    async fn a_request_takes_no_memory_for_which_an_earlier_one_waits_however_many_addresses_there_are() {
         const BYTES: usize = 1 << 20;
-        let slots = ConnectionSlots::new(2);
-        let [busy, other] = [slots.take(CALLER).await, slots.take([127, 0, 0, 2].into()).await];
-        let [busy, other] = [&busy, &other].map(ConnectionSlot::memory);
-        slots.0.memory.limit.store(32 * BYTES, Ordering::Relaxed);
-        let mut held = busy.hold(slots.limit() / 8 * 7);
-        let _call = other.hold(1);
-        let mut waiting = Box::pin(other.wait_for_request(BYTES, 1));
-        assert!(futures_util::FutureExt::now_or_never(waiting.as_mut()).is_none());
-        held.set(held.bytes() - 2 * BYTES);
-        assert!(busy.wait_for_request(BYTES, 0).await.is_err());
-        assert!(waiting.await.is_ok());
+        for idle_addresses in [0, 200] {
+            let slots = ConnectionSlots::new(256);
+            slots.0.memory.limit.store(32 * BYTES, Ordering::Relaxed);
+            let hosts = (1..=2 + idle_addresses).map(|host| slots.take([127, 0, 0, host].into()));
+            let connections = futures_util::future::join_all(hosts).await;
+            let _idle: Vec<_> = connections.iter().map(|slot| slot.memory().hold(1)).collect();
+            let busy = connections[0].memory();
+            let other = connections[1].memory();
+            let mut held = busy.hold(slots.limit() / 8 * 7 - BYTES / 2);
+            let mut earlier = Box::pin(other.wait_for_request(BYTES, 0));
+            let mut later = Box::pin(busy.wait_for_request(BYTES / 4, 0));
+            assert!(earlier.as_mut().now_or_never().is_none());
+            assert!(later.as_mut().now_or_never().is_none(), "it would fit");
+            held.set(held.bytes() - BYTES);
+            assert_eq!(earlier.now_or_never().map(|result| result.is_ok()), Some(true));
+            assert_eq!(later.now_or_never().map(|result| result.is_ok()), Some(true));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_that_never_fits_holds_up_another_only_briefly() {
+        let slots = ConnectionSlots::new(1);
+        let slot = slots.take(CALLER).await;
+        let memory = slot.memory();
+        let began = Instant::now();
+        let small = async {
+            memory.wait_for_request(1 << 20, 0).await.unwrap();
+            began.elapsed()
+        };
+        let (huge, waited) = tokio::join!(memory.wait_for_request(slots.limit(), 0), small);
+        assert!(huge.is_err());
+        assert_eq!(waited, REQUEST_TIMEOUT);
     }
 
     #[tokio::test(start_paused = true)]
@@ -543,6 +576,6 @@ mod tests {
         let [slow, other] = connections.each_ref().map(ConnectionSlot::memory);
         let room = slow.reserve_for_pages().await;
         assert!(room.is_some());
-        assert!(futures_util::FutureExt::now_or_never(other.take_turn(1 << 20)).is_some());
+        assert!(other.take_turn(1 << 20).now_or_never().is_some());
     }
 }
