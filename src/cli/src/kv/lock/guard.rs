@@ -58,6 +58,9 @@ pub(crate) async fn run(args: &GuardArgs) -> CliResult {
     if getppid() != holder {
         return pass_on(Exit::Failed);
     }
+    // The allocator switches huge pages off, and the user's program would inherit that. A failure costs only speed.
+    #[cfg(target_os = "linux")]
+    let _ = nix::sys::prctl::set_thp_disable(false);
     let mut job = Job::start(&args.program, Pid::from_raw(args.holder_group))?;
     let mut kill_at = None;
     while !job.poll() {
