@@ -80,8 +80,11 @@ async fn version_of(program: &Path) -> Result<Version> {
     let output =
         output.map_err(|error| Error::usage(format!("cannot run {}: {error}", program.display())))?;
     output.and_then(|output| serde_json::from_slice(&output.stdout).ok()).ok_or_else(|| {
-        Error::failed(format!("{} does not say which versions it speaks; nothing was changed", program.display()))
-            .hint("it must be a consensusctl that has the command `version`; older ones cannot be mixed with this one")
+        Error::failed(format!(
+            "{} does not say which versions it speaks; nothing was changed",
+            program.display()
+        ))
+        .hint("name the binary of a consensusctl")
     })
 }
 
