@@ -1,7 +1,6 @@
 //! The interface between a protocol and the simulator.
 
 use std::fmt::Debug;
-use std::time::Duration;
 
 use super::lie::{Lie, LieSetup};
 use super::rng::Rng;

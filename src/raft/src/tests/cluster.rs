@@ -166,7 +166,6 @@ impl Cluster {
     pub(super) fn shadowed(change: impl Fn(&mut Options)) -> Self {
         let mut cluster = Self::with_options(3, change);
         let shadows = cluster.shadows.insert(InvariantChecker::<Raft>::new(&[1, 2, 3].map(NodeId), 3, &[]));
-        shadows.set_request_timeout(REQUEST_TIMEOUT);
         cluster.elect(1);
         cluster
     }

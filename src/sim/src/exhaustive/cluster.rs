@@ -176,8 +176,7 @@ impl<P: Simulated> SteppedCluster<P> {
                 history,
             })
         };
-        let mut invariants = P::InvariantChecker::new(&ids, ids.len(), adversaries);
-        invariants.set_request_timeout(REQUEST_TIMEOUT);
+        let invariants = P::InvariantChecker::new(&ids, ids.len(), adversaries);
         Ok(Self {
             hosts: nodes.iter().enumerate().map(host).collect::<CheckResult<_>>()?,
             invariants,

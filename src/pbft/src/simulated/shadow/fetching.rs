@@ -65,7 +65,7 @@ impl Transfer {
         let own = self.sequence.0;
         match progress {
             InstallProgress::Stored { index, next: 0 } if index.0 == own && self.stored > 0 => {
-                self.lose_pieces()
+                self.lose_pieces();
             }
             InstallProgress::Stored { index, next: 1 } if index.0 == own => {
                 self.must_compare = self.awaits_comparison();

@@ -131,13 +131,14 @@ impl Shadow {
         let earlier = std::mem::replace(&mut tenure.handover, leader.transfer);
         let Some(handover) = leader.transfer else { return Ok(()) };
         let is_requested = matches!(step.input, Input::TransferLeadership(_));
-        match earlier.filter(|earlier| !is_requested && step.now < earlier.deadline) {
-            Some(earlier) => require!(
+        if let Some(earlier) = earlier.filter(|earlier| !is_requested && step.now < earlier.deadline) {
+            require!(
                 handover.deadline == earlier.deadline || handover.is_postponed && !earlier.is_postponed,
                 "handovers-end",
                 "changes {earlier:?} to {handover:?}"
-            ),
-            None => probe!(Trigger, "a leader begins a handover"),
+            );
+        } else {
+            probe!(Trigger, "a leader begins a handover");
         }
         for (to, _) in step.sent().filter(|(_, body)| matches!(body, Body::TimeoutNow)) {
             require!(

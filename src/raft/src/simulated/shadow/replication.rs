@@ -1,7 +1,9 @@
 //! The entries and snapshots that a leader sends to each follower, from memory and from disk (§5.3, §7).
 
+use std::collections::BTreeMap;
+
 use consensusctl_core::simulation::CheckResult;
-use consensusctl_core::{Index, Input, NodeId, VecMap, probe};
+use consensusctl_core::{Index, Input, NodeId, probe};
 
 use super::{Shadow, Step};
 use crate::message::Body;
@@ -36,7 +38,7 @@ impl Shadow {
 
 /// What a server reads from its disk for each peer.
 #[derive(Debug, Default)]
-pub(super) struct DiskReads(VecMap<NodeId, PeerReads>);
+pub(super) struct DiskReads(BTreeMap<NodeId, PeerReads>);
 
 #[derive(Debug, Default)]
 struct PeerReads {
