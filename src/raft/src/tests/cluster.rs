@@ -165,7 +165,7 @@ impl Cluster {
     /// An idle cluster of three, led by server 1, whose steps the simulator's shadows judge. No server may restart.
     pub(super) fn shadowed(change: impl Fn(&mut Options)) -> Self {
         let mut cluster = Self::with_options(3, change);
-        let shadows = cluster.shadows.insert(InvariantChecker::<Raft>::new(&[1, 2, 3].map(NodeId), 3, &[]));
+        cluster.shadows = Some(InvariantChecker::<Raft>::new(&[1, 2, 3].map(NodeId), 3, &[]));
         cluster.elect(1);
         cluster
     }
