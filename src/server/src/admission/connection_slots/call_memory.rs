@@ -182,7 +182,7 @@ impl ConnectionMemory {
         let pool = self.pool();
         let address_share = pool.addresses.share_of(pool.headroom() / 4);
         let is_light = held <= self.state.address.connections.share_of(address_share);
-        if self.is_above_share() && !is_light { Err(self.refusal()) } else { Ok(()) }
+        if self.is_above_share(0) && !is_light { Err(self.refusal()) } else { Ok(()) }
     }
 
     fn refusal(&self) -> Status {
@@ -242,8 +242,9 @@ impl ConnectionMemory {
     ///
     /// The data of a waiting request keeps arriving, and would displace the requests that are being served. So the waiting
     /// requests share half of the [headroom](MemoryPool::headroom), and those that exceed it are refused.
-    /// So are those that have waited for [`REFUSAL_TIMEOUT`]. A request counts with the `bytes` that it waits for and the
-    /// `call_bytes` that it holds already, but always leaves room for a second request.
+    /// So are those that have waited for [`REFUSAL_TIMEOUT`], and those of an address above its share.
+    /// A request counts with the `bytes` that it waits for and the `call_bytes` that it holds already, but always
+    /// leaves room for a second request.
     pub(crate) async fn wait_for_request(&self, bytes: usize, call_bytes: usize) -> Result<(), Status> {
         let pool = self.pool();
         let is_next = pool.first_in_line.try_lock().is_ok() && pool.has_room_for(bytes);
@@ -253,7 +254,9 @@ impl ConnectionMemory {
         let capacity = pool.headroom() / 2;
         let waiting = pool.waiting_requests.get_or_init(|| StreamLimit::new(None, capacity));
         let request = StreamHolder::new(self.state.flow.clone());
-        if let Some(_share) = waiting.take(&request, (bytes + call_bytes).min(capacity / 2)) {
+        if !self.is_above_share(call_bytes)
+            && let Some(_share) = waiting.take(&request, (bytes + call_bytes).min(capacity / 2))
+        {
             tokio::select! {
                 () = self.wait_in_line(bytes) => return Ok(()),
                 _ = timeout(REFUSAL_TIMEOUT, request.evicted()) => {}
@@ -276,11 +279,12 @@ impl ConnectionMemory {
         }
     }
 
-    /// Whether the caller's address holds more than an equal share of the memory apart from the headroom.
-    fn is_above_share(&self) -> bool {
+    /// Whether the caller's address holds more than an equal share of the memory apart from the headroom, even without
+    /// `call_bytes`.
+    fn is_above_share(&self, call_bytes: usize) -> bool {
         let pool = self.pool();
-        self.state.address.held.load(Ordering::Relaxed)
-            > pool.addresses.share_of(pool.limit() - pool.headroom())
+        let share = pool.addresses.share_of(pool.limit() - pool.headroom());
+        self.state.address.held.load(Ordering::Relaxed) > share + call_bytes
     }
 
     fn must_wait_for(&self, bytes: usize) -> bool {
@@ -487,8 +491,12 @@ mod tests {
             let other = connections[1].memory();
             let mut held = busy.hold(slots.limit() / 8 * 7 - BYTES / 2);
             let mut earlier = Box::pin(other.wait_for_request(BYTES, 0));
-            let mut later = Box::pin(busy.wait_for_request(BYTES / 4, 0));
+            let mut later = Box::pin(other.wait_for_request(BYTES / 4, 0));
             assert!(earlier.as_mut().now_or_never().is_none());
+            assert!(
+                busy.wait_for_request(BYTES / 4, 0).await.is_err(),
+                "it would fit, but is above its share"
+            );
             assert!(later.as_mut().now_or_never().is_none(), "it would fit");
             held.set(held.bytes() - BYTES);
             assert_eq!(earlier.now_or_never().map(|result| result.is_ok()), Some(true));
