@@ -546,7 +546,7 @@ mod tests {
         let slots = ConnectionSlots::new(1);
         let slot = slots.take(CALLER).await;
         let memory = slot.memory();
-        let _held = memory.hold(slots.limit() - 1);
+        let _held = memory.hold(slots.limit() - memory.pool().headroom());
         assert!(memory.wait_for_request(1 << 20, 0).await.is_err());
         assert!(!memory.is_evicted());
         slot.throttle().on_drained();
