@@ -532,7 +532,8 @@ mod tests {
         let request = Request::builder().uri(path).body(Body::new(StreamBody::new(frames))).unwrap();
         let (request, _held) = count_request(request, true, 1 << 20, &memory, async { Ok(()) });
         let _hoard = hoarder.hold(slots.limit() / 8 * 7);
-        let mut waiting = Box::pin(memory.wait_for_request(slots.limit(), 0));
+        let wait = || memory.wait_for_request(slots.limit(), 0);
+        let mut waiting = Box::pin(futures_util::future::join(wait(), wait()));
         assert!(waiting.as_mut().now_or_never().is_none());
         match tokio::time::timeout(Duration::from_millis(100), request.into_body().collect()).await {
             Ok(Ok(_)) => "passes",
