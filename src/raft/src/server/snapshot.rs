@@ -19,7 +19,7 @@ use crate::storage::record::{Record, Term};
 
 /// How many times the leader resends unacknowledged snapshot pieces before it starts over with a newer snapshot, if it
 /// has one.
-const MAX_PIECE_RETRIES: u32 = 3;
+pub(crate) const MAX_PIECE_RETRIES: u32 = 3;
 
 /// How long a follower waits for the next piece of a snapshot, in retry intervals.
 ///

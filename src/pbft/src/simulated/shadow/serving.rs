@@ -14,6 +14,8 @@ pub(super) enum Demand {
     Batch(NodeId, FetchBatch),
     /// The COMMITs after the last slot that the peer has committed.
     CommitsAfter(NodeId, Sequence),
+    /// The COMMITs after a slot that the peer has reported twice. No COMMIT is under way, so the answer has no gap.
+    CommitsDirectlyAfter(NodeId, Sequence),
     /// A piece of a state that the replica has.
     Piece(NodeId),
 }
@@ -27,7 +29,14 @@ impl Demand {
         let Input::Message { from, message } = input else { return None };
         match message.get() {
             _ if !facts.is_peer(*from) => None,
-            Message::Status(signed) => Some(Self::CommitsAfter(*from, signed.body.committed)),
+            Message::Status(signed) => {
+                let committed = signed.body.committed;
+                if facts.reports.get(from).is_some_and(|report| report.status.committed == committed) {
+                    Some(Self::CommitsDirectlyAfter(*from, committed))
+                } else {
+                    Some(Self::CommitsAfter(*from, committed))
+                }
+            }
             Message::FetchBatch(fetch) => Some(Self::Batch(*from, *fetch)),
             Message::FetchState(fetch) if facts.states.contains_key(&fetch.sequence) => {
                 Some(Self::Piece(*from))
@@ -40,13 +49,16 @@ impl Demand {
         }
     }
 
-    /// Whether a record with this `content` answers the demand of `peer`.
-    fn is_met_by(self, facts: &Facts, peer: NodeId, content: Content) -> bool {
+    /// Whether the record number `count` of an answer, with this `content`, meets the demand of `peer`.
+    fn is_met_by(self, facts: &Facts, peer: NodeId, count: u64, content: Content) -> bool {
         match (self, content) {
             (Self::Batch(from, fetch), Content::Batch(at, digest)) => {
                 from == peer && at == fetch.sequence && facts.log.written.slot(at).decided == Some(digest)
             }
             (Self::CommitsAfter(from, committed), Content::Commits(at)) => from == peer && at > committed,
+            (Self::CommitsDirectlyAfter(from, committed), Content::Commits(at)) => {
+                from == peer && at.0 == committed.0 + count
+            }
             _ => false,
         }
     }
@@ -70,10 +82,13 @@ pub(super) fn check(facts: &Facts, demand: Option<Demand>, out: &Out) -> CheckRe
 /// Checks that each record that the replica reads back is durable, and holds what the peer lacks.
 fn check_records_read(facts: &Facts, demand: Option<Demand>, out: &Out) -> CheckResult {
     for request in &out.read_records {
-        for lsn in request.ranges.iter().flat_map(|range| range.start().0..=range.end().0).map(Lsn) {
+        let records = request.ranges.iter().flat_map(|range| range.start().0..=range.end().0).map(Lsn);
+        for (lsn, count) in records.zip(1..) {
             let found = facts.log.content(lsn);
             let is_wanted = match found {
-                Some(content) => demand.is_some_and(|demand| demand.is_met_by(facts, request.peer, content)),
+                Some(content) => {
+                    demand.is_some_and(|demand| demand.is_met_by(facts, request.peer, count, content))
+                }
                 None => facts.log.is_copy,
             };
             ensure!(

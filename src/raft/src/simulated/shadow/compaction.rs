@@ -4,6 +4,7 @@ use consensusctl_core::simulation::CheckResult;
 use consensusctl_core::{Index, Input};
 
 use super::{Shadow, Step};
+use crate::server::snapshot::MAX_PIECE_RETRIES;
 
 impl Shadow {
     pub(super) fn check_compaction(&mut self, step: &Step<'_>) -> CheckResult {
@@ -47,8 +48,16 @@ impl Shadow {
     fn check_dropped(&self, step: &Step<'_>, base: Index) -> CheckResult {
         let Some(size) = self.snapshot_size else { return Ok(()) };
         let options = step.options;
-        let limit =
-            options.keep_log_bytes.max(options.catch_up_log_bytes).max(size.most_missed_after_snapshot());
+        let patience = options.retry_interval() * MAX_PIECE_RETRIES;
+        let mut peers = step.leader().into_iter().flat_map(|leader| leader.peers.values());
+        let is_catching_up =
+            peers.any(|peer| peer.has_needed_snapshot && step.now < peer.last_heard + patience);
+        let for_followers = if is_catching_up {
+            options.catch_up_log_bytes.max(size.most_missed_after_snapshot())
+        } else {
+            size.most_missed()
+        };
+        let limit = options.keep_log_bytes.max(for_followers);
         let tail = self.log.bytes(base.next(), self.snapshot);
         // The server may misjudge both ends of the tail.
         require!(

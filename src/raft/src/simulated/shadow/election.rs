@@ -1,7 +1,6 @@
 //! Terms, votes and campaigns (§5.1, §5.2, Diss. §4.2.3, §9.6).
 
 use consensusctl_core::simulation::CheckResult;
-use consensusctl_core::transport::LinkEvent;
 use consensusctl_core::{Configuration, FailureDetection as _, Input, NodeId, Role, Time};
 
 use super::{Shadow, Step};
@@ -18,8 +17,6 @@ pub(super) struct ShadowElection {
     is_successor: bool,
     /// When a leader's last message arrived.
     heard: Time,
-    /// Whether a link has reported an incomplete message, which may count as a sign of life of an unknown leader.
-    has_slow_link: bool,
 }
 
 impl Shadow {
@@ -27,11 +24,6 @@ impl Shadow {
     fn hears_leader(&self, step: &Step<'_>) -> bool {
         let is_recent = step.now < self.election.heard + step.shortest_timeout();
         self.election.leader.is_some_and(|leader| leader == self.id || is_recent)
-    }
-
-    /// Whether the server may believe in a live leader.
-    fn may_hear_leader(&self) -> bool {
-        self.election.leader.is_some() || self.election.has_slow_link
     }
 
     /// Whether `configuration` names the server's data directory.
@@ -67,7 +59,7 @@ impl Shadow {
             } else {
                 let is_blocked = step.has_slow_disk() && self.disk.hard_state > self.disk.durable;
                 require!(
-                    is_blocked || disrupts && self.may_hear_leader(),
+                    is_blocked || disrupts && step.replica.server.hears_from_leader(),
                     "terms-spread",
                     "is in term {} after a message of term {term}",
                     step.replica.term()
@@ -92,9 +84,9 @@ impl Shadow {
             return Ok(false);
         };
         let configurations = self.log.configurations_since(self.commit);
-        // Between a live leader and none, the server's timers decide.
-        let may_replace_leader =
-            request.transfer || !self.hears_leader(step) && (grants || !self.may_hear_leader());
+        // After the shortest election timeout, the server's own timers decide for how long its leader counts as live.
+        let may_replace_leader = request.transfer
+            || !self.hears_leader(step) && (grants || !step.replica.server.hears_from_leader());
         let is_up_to_date =
             (request.last_term, request.last_index) >= (self.log.last_term(), self.log.last_index());
         let has_vote_left = request.pre_vote || self.voted_for.is_none_or(|candidate| candidate == from);
@@ -122,8 +114,6 @@ impl Shadow {
     /// Checks whom the server follows, and what it says in a campaign.
     pub(super) fn check_election(&mut self, step: &Step<'_>, has_voted: bool) -> CheckResult {
         let role = step.replica.role();
-        self.election.has_slow_link |=
-            matches!(step.input, Input::Link { event: LinkEvent::Arriving { .. }, .. });
         let sender = match step.received() {
             Some((from, Body::AppendEntries(_) | Body::InstallSnapshot(_))) => Some(from),
             _ => None,
