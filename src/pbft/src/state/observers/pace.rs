@@ -1,6 +1,8 @@
 //! A minimum speed for the primary (Aardvark, NSDI'09 §4.3; Prime, TDSC'11 §V): replicas also leave a primary that
 //! stays just below the request timer.
 //!
+//! Turns do not replace this check. They need load, and a slow primary can keep a few callers below that load.
+//!
 //! # The idea
 //!
 //! An honest primary proposes all waiting requests as soon as it has room for another slot, or as many as fit into it.
